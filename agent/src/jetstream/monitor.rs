@@ -21,6 +21,8 @@ const MAX_ANSWER: usize = 256 << 10;
 const MAX_OWN: usize = 4 << 20;
 /// From a server that is asked for once.
 const ANSWER: Duration = Duration::from_secs(1);
+/// So often a /healthz is asked that says nothing.
+const VERDICT_TRIES: usize = 5;
 const ROUTES: &str = "/routez";
 const STREAMS: &str = "/jsz?accounts=true&streams=true&config=true";
 /// The same without what they are configured to be, which is half of it.
@@ -94,6 +96,12 @@ impl Healthz {
     /// Does it not listen everywhere yet?
     pub fn is_starting(&self) -> bool {
         self.status != "ok" && self.error.contains("ready for connections")
+    }
+
+    /// A server gives itself a millisecond to look whether it listens. On a busy machine that may be over before it has
+    /// looked at all: it then answers with an error that names no listener (seen with 2.15.1), and is as well as before.
+    fn says_nothing(&self) -> bool {
+        self.is_starting() && self.error.trim_end().ends_with(':')
     }
 }
 
@@ -307,7 +315,17 @@ impl Monitor {
     /// /healthz of the server at `at`, of the server itself and of JetStream's being enabled. Its body says what
     /// is wrong, whatever the HTTP status.
     pub async fn healthz(&self, at: SocketAddr) -> Result<Healthz, Unanswered> {
-        self.get(at, "/healthz?js-enabled-only=true").await
+        self.verdict(at, "/healthz?js-enabled-only=true").await
+    }
+
+    async fn verdict(&self, at: SocketAddr, path: &str) -> Result<Healthz, Unanswered> {
+        for _ in 1..VERDICT_TRIES {
+            let told: Healthz = self.get(at, path).await?;
+            if !told.says_nothing() {
+                return Ok(told);
+            }
+        }
+        self.get(at, path).await
     }
 
     /// Has the server at `at` done all that the meta group decided while it was away?
@@ -316,7 +334,7 @@ impl Monitor {
     /// Not yet, or no answer.
     pub async fn has_caught_up(&self, at: SocketAddr) -> Result<(), Unanswered> {
         const PATH: &str = "/healthz?js-meta-only=true";
-        let told: Healthz = self.get(at, PATH).await?;
+        let told = self.verdict(at, PATH).await?;
         let what = || format!("http://{}{PATH}", dialable(at));
         if told.status == "ok" { Ok(()) } else { Err(Unanswered { what: what(), why: told.error }) }
     }
@@ -422,52 +440,4 @@ pub fn install_crypto() {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn answers_of_old_and_new_versions_are_read() {
-        let jsz: Jsz =
-            serde_json::from_str(r#"{"disabled":true,"config":{"max_memory":0,"max_storage":0}}"#).unwrap();
-        assert!(jsz.disabled && jsz.meta_cluster.is_none());
-        let jsz: Jsz = serde_json::from_str(
-            r#"{"streams":2,"meta_cluster":{"name":"grove","leader":"n1","cluster_size":3}}"#,
-        )
-        .unwrap();
-        assert_eq!(jsz.meta_cluster.unwrap().cluster_size, 3);
-        let routez: Routez =
-            serde_json::from_str(r#"{"num_routes":1,"routes":[{"rid":5,"remote_id":"NA","ip":"10.0.0.2"}]}"#)
-                .unwrap();
-        assert_eq!(routez.routes[0].remote_id, "NA");
-        assert_eq!(routez.routes[0].remote_name, "");
-        let varz: Varz = serde_json::from_str(
-            r#"{"server_id":"NA","server_name":"n1","version":"2.9.10","port":4222,"cpu":0}"#,
-        )
-        .unwrap();
-        assert_eq!((varz.port, varz.mem), (4222, 0));
-    }
-
-    #[test]
-    fn a_routes_round_trip_is_read_as_go_writes_it() {
-        for (rtt, micros) in [
-            ("251.417µs", Some(251)),
-            ("1.234ms", Some(1234)),
-            ("2.5s", Some(2_500_000)),
-            ("1m2s", Some(62_000_000)),
-            ("", None),
-            ("soon", None),
-        ] {
-            let route = Route { rtt: rtt.to_owned(), ..Route::default() };
-            assert_eq!(route.round_trip().map(|rtt| rtt.as_micros()), micros, "{rtt}");
-        }
-    }
-
-    #[test]
-    fn what_listens_everywhere_is_dialled_on_loopback() {
-        for (listen, dial) in
-            [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:2", "[::1]:2"), ("[fd00::2]:3", "[fd00::2]:3")]
-        {
-            assert_eq!(dialable(listen.parse().unwrap()), dial.parse().unwrap());
-        }
-    }
-}
+mod tests;

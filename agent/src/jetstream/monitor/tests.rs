@@ -1,0 +1,71 @@
+use std::sync::{Arc, Mutex};
+
+use serde_json::json;
+
+use super::*;
+
+#[test]
+fn answers_of_old_and_new_versions_are_read() {
+    let jsz: Jsz =
+        serde_json::from_str(r#"{"disabled":true,"config":{"max_memory":0,"max_storage":0}}"#).unwrap();
+    assert!(jsz.disabled && jsz.meta_cluster.is_none());
+    let jsz: Jsz = serde_json::from_str(
+        r#"{"streams":2,"meta_cluster":{"name":"grove","leader":"n1","cluster_size":3}}"#,
+    )
+    .unwrap();
+    assert_eq!(jsz.meta_cluster.unwrap().cluster_size, 3);
+    let routez: Routez =
+        serde_json::from_str(r#"{"num_routes":1,"routes":[{"rid":5,"remote_id":"NA","ip":"10.0.0.2"}]}"#)
+            .unwrap();
+    assert_eq!(routez.routes[0].remote_id, "NA");
+    assert_eq!(routez.routes[0].remote_name, "");
+    let varz: Varz = serde_json::from_str(
+        r#"{"server_id":"NA","server_name":"n1","version":"2.9.10","port":4222,"cpu":0}"#,
+    )
+    .unwrap();
+    assert_eq!((varz.port, varz.mem), (4222, 0));
+}
+
+#[test]
+fn a_routes_round_trip_is_read_as_go_writes_it() {
+    for (rtt, micros) in [
+        ("251.417µs", Some(251)),
+        ("1.234ms", Some(1234)),
+        ("2.5s", Some(2_500_000)),
+        ("1m2s", Some(62_000_000)),
+        ("", None),
+        ("soon", None),
+    ] {
+        let route = Route { rtt: rtt.to_owned(), ..Route::default() };
+        assert_eq!(route.round_trip().map(|rtt| rtt.as_micros()), micros, "{rtt}");
+    }
+}
+
+#[test]
+fn what_listens_everywhere_is_dialled_on_loopback() {
+    for (listen, dial) in
+        [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:2", "[::1]:2"), ("[fd00::2]:3", "[fd00::2]:3")]
+    {
+        assert_eq!(dialable(listen.parse().unwrap()), dial.parse().unwrap());
+    }
+}
+
+/// What comes of a server whose /healthz misses these listeners, answer by answer, and is content after them.
+async fn health_after(missing: &[&'static str]) -> Healthz {
+    let left = Arc::new(Mutex::new(missing.to_vec()));
+    let answer = move || {
+        let error = |missing| json!({"status": "error", "error": format!("failed to be ready for connections after 1ms: {missing}")});
+        std::future::ready(axum::Json(left.lock().unwrap().pop().map_or(json!({"status": "ok"}), error)))
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let at = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+    Monitor::new(Duration::from_secs(60)).unwrap().healthz(at).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_server_that_was_too_busy_to_look_at_itself_is_asked_again() {
+    assert_eq!(health_after(&["", ""]).await.status, "ok");
+    assert!(health_after(&["server, route"]).await.is_starting());
+    assert!(health_after(&[""; VERDICT_TRIES]).await.is_starting());
+}

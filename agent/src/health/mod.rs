@@ -2,6 +2,7 @@
 //! that answers from memory alone.
 
 mod accept;
+mod answers;
 pub mod client;
 mod gathering;
 mod guests;

@@ -5,6 +5,7 @@ use forest_core::health::CertificateReport;
 
 use super::*;
 use crate::fault::Fault;
+use crate::health::answers::Answers;
 use crate::node::{Acts, EngineView, Events, Finding, Findings, Peer};
 
 pub(crate) fn snapshot(now: Instant) -> Snapshot {
@@ -72,6 +73,18 @@ fn a_fresh_snapshot_passes() {
     assert_eq!(report.checks[CheckName::RegistryEntry].observed_value, 2);
     assert_eq!(report.checks[CheckName::RegistryEntry].time, "2026-11-22T20:16:53Z");
     assert!(report.checks.iter().iter().all(|(_, check)| check.reason.is_none()));
+}
+
+#[test]
+fn an_answer_is_given_again_to_the_same_audience_of_the_same_snapshot_and_for_a_moment_alone() {
+    let (now, answers) = (Instant::now(), Answers::default());
+    let first = Arc::new(snapshot(now));
+    let says = |of, audience, word| String::from_utf8_lossy(&answers.of(of, audience, now).1).contains(word);
+    assert!(says(&first, Audience::Trusted, "10.0.0.7"));
+    assert!(!says(&first, Audience::Stranger, "10.0.0.7"));
+    let next = Arc::new(Snapshot { step: "stopping", ..snapshot(now) });
+    assert!(says(&next, Audience::Trusted, "stopping"));
+    assert_eq!(answers.of(&next, Audience::Trusted, now + Duration::from_secs(60)).0, Status::Fail);
 }
 
 #[test]

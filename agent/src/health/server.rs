@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::health::accept::{Limits, accept, listen};
+use crate::health::answers::Answers;
 use crate::health::gathering::{Gathering, Told};
 use crate::health::metrics::{self, metrics};
 use crate::health::page::Page;
@@ -45,6 +46,7 @@ pub trait Forest: Send + Sync {
 struct Sources {
     snapshots: Snapshots,
     forest: Arc<Gathering>,
+    answers: Arc<Answers>,
 }
 
 impl FromRef<Sources> for Snapshots {
@@ -122,7 +124,7 @@ pub fn router(snapshots: Snapshots, forest: Arc<dyn Forest>) -> Router {
         .route("/metrics", get(prometheus))
         .fallback(unknown)
         .layer(middleware::map_request(by_name))
-        .with_state(Sources { snapshots, forest })
+        .with_state(Sources { snapshots, forest, answers: Arc::default() })
 }
 
 /// Whoever asks for a name, and not for an address, is a stranger. A page from elsewhere that is open in a browser on this host
@@ -152,17 +154,15 @@ fn current(snapshots: &Snapshots, caller: SocketAddr) -> (Arc<Snapshot>, HealthR
     (snapshot, report)
 }
 
-async fn health(
-    State(snapshots): State<Snapshots>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
-    let (_, report) = current(&snapshots, caller);
-    let code = if report.status == Status::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+async fn health(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+    let snapshot = Arc::clone(&sources.snapshots.borrow());
+    let (status, body) = sources.answers.of(&snapshot, Audience::of(caller.ip(), &snapshot), Instant::now());
+    let code = if status == Status::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
     ];
-    (code, headers, serde_json::to_string(&report).unwrap_or_default()).into_response()
+    (code, headers, body).into_response()
 }
 
 /// The same for Prometheus. It has no word of a log and no address; of the engine's pid strangers learn only whether

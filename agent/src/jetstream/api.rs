@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::jetstream::client::Api;
+use crate::jetstream::hedge::hedged;
 use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::streams::{Order, Stream};
 
@@ -44,13 +45,13 @@ impl Api {
 
     /// Does JetStream answer, its meta group too?
     pub async fn is_ready(&self, deadline: Duration) -> Result<(), Unanswered> {
-        self.request("$JS.API.INFO", "".into(), deadline).await?;
-        self.request("$JS.API.STREAM.NAMES", "".into(), deadline).await.map(drop)
+        hedged(|| self.request("$JS.API.INFO", "".into(), deadline)).await?;
+        hedged(|| self.request("$JS.API.STREAM.NAMES", "".into(), deadline)).await.map(drop)
     }
 
     /// The names of all streams, as the meta group knows them.
     pub async fn names(&self) -> Result<Vec<String>, Unanswered> {
-        let names = self.all("STREAM.NAMES", "streams").await?;
+        let names = hedged(|| self.all("STREAM.NAMES", "streams")).await?;
         Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 

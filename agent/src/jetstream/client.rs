@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::client::RequestErrorKind;
@@ -53,8 +54,13 @@ impl Api {
         deadline: Duration,
     ) -> Result<Self, Unanswered> {
         let (at, owners) = (dialable(at), Arc::new(()));
-        let owned = Arc::downgrade(&owners);
-        let delay = move |_| if owned.strong_count() == 0 { FOREVER } else { RECONNECT_DELAY };
+        let (owned, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
+        // The library waits so long before its very first try, too.
+        let delay = move |_| match owned.strong_count() {
+            0 => FOREVER,
+            _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
+            _ => RECONNECT_DELAY,
+        };
         let options = match user {
             Some(Credentials { user, password }) => {
                 ConnectOptions::with_user_and_password(user.clone(), password.expose().to_owned())

@@ -3,6 +3,7 @@
 
 pub mod api;
 pub mod client;
+mod hedge;
 pub mod holdings;
 pub mod monitor;
 pub mod signs;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::jetstream::client::Api;
+use crate::jetstream::hedge::hedged;
 use crate::jetstream::monitor::{Jsz, Unanswered};
 
 /// What the leader says of a server that is not in its group.
@@ -83,7 +84,8 @@ pub async fn group(api: &Api, deadline: Duration) -> Result<Option<Group>, Unans
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
     // Only the leader answers this; without one nobody does.
     let question = json!({"leader_only": true}).to_string();
-    let Some(mut reply) = api.heard(subject, question.into(), deadline).await? else { return Ok(None) };
+    let heard = hedged(|| api.heard(subject, question.clone().into(), deadline));
+    let Some(mut reply) = heard.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
     let jsz = serde_json::from_value(data).map_err(|err| api.unanswered(subject, err.to_string()))?;
     Ok(Group::of(&jsz))

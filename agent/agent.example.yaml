@@ -11,7 +11,8 @@ address: auto
 
 # registry.json; with a share it lies below the mountpoint.
 registry: /mnt/forest/registry.json
-# How often everything is looked at: 100ms to 10m. Where nothing has happened for long, about 5s if this is shorter.
+# How often everything is looked at: 100ms to 10m. Where nothing has happened for long, about 5s if this is shorter;
+# a share is then read when it changes, and once a minute.
 poll_interval: 5s
 # An engine whose process lives, and whose monitoring and client port were both silent for so long, is started anew:
 # 1s to 1h, or 0 for never.

@@ -21,9 +21,13 @@ pub type FileIdentity = (u64, u64, i128);
 
 /// Which file lies at `path`, if one does.
 pub fn identity(path: &Path) -> Option<FileIdentity> {
-    let meta = fs::metadata(path).ok()?;
+    fs::metadata(path).ok().as_ref().map(identity_of)
+}
+
+/// The same of a file that was looked at already.
+pub fn identity_of(meta: &fs::Metadata) -> FileIdentity {
     let changed = i128::from(meta.ctime()) * 1_000_000_000 + i128::from(meta.ctime_nsec());
-    Some((meta.dev(), meta.ino(), changed))
+    (meta.dev(), meta.ino(), changed)
 }
 
 /// A step of writing a file that failed.

@@ -1,6 +1,7 @@
 //! The prober: asks the engine and knocks at the peers, again and again, and tells the driver. It changes nothing.
 
 mod holdings;
+mod pace;
 mod stranger;
 
 use std::collections::BTreeSet;
@@ -25,13 +26,12 @@ use crate::jetstream::signs::{Signs, Sound, greeting};
 use crate::node::{EngineObservation, Observation, Peer, Seen, SysAt, View};
 use crate::settings::{EngineKind, Settings};
 use holdings::Holdings;
+use pace::{Agenda, EAGER, eager_pause};
 
 /// How long one question may take.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The pause between two looks at an engine that has just been started and is not well yet.
-const EAGER: Duration = Duration::from_millis(50);
-/// After so many eager looks in a row the pause is twice as long.
-const EAGER_LOOKS: u32 = 20;
+/// An engine that writes all the time is not looked at more often for that.
+const TALKATIVE: Duration = Duration::from_secs(1);
 
 /// Runs until nobody listens any more. `running` is the engine's pid, `status` what its supervisor knows, `seen` who the
 /// peers are.
@@ -52,7 +52,7 @@ pub async fn run(
     };
     let target = target(&settings);
     let (mut link, mut holdings) = (Link::default(), Holdings::default());
-    let (mut eager, mut last) = (0, None);
+    let (mut eager, mut last) = (0, Agenda::default());
     // Those to whom a route stood at the last look.
     let mut routed: BTreeSet<String> = BTreeSet::new();
     loop {
@@ -98,44 +98,41 @@ pub async fn run(
         let works = !known.is_active(&settings)
             || known.lives.pid().is_some_and(|_| known.lives.lacks(begun).is_none());
         let well = observation.engine_is_well() && observation.jetstream_is_well() && works;
-        let record = known.secrets.as_ref().and_then(|read| read.secrets.record());
-        let retires = record.and_then(|record| record.witness.as_ref()).is_some_and(|duty| duty.retiring);
+        let agenda = Agenda::of(&known);
         // What comes about by itself within seconds is waited for by somebody.
-        let starting = observation.engine.is_some() && (!well || retires);
-        let is_well = well && !retires && !observation.lacks_anything();
+        let is_awaited = (observation.engine.is_some() && !well) || agenda.is_under_way(&observation);
+        let is_well = well && !is_awaited && !observation.lacks_anything();
         if observations.send(observation).await.is_err() {
             return;
         }
-        eager = if starting && last == pid { eager + 1 } else { 0 };
-        last = pid;
+        eager = if is_awaited && last == agenda { eager + 1 } else { 0 };
+        last = agenda;
         // Looks begin at this interval: one that waited for somebody who is away must not put off the next.
         let usual = settings.poll_interval.saturating_sub(begun.elapsed());
         let rests = known.at_rest && is_well;
         let rest =
             if rests { at_rest(settings.poll_interval).saturating_sub(begun.elapsed()) } else { usual };
-        let pause = if starting { eager_pause(eager).min(rest) } else { rest };
+        let pause = if is_awaited { eager_pause(eager, begun.elapsed()).min(rest) } else { rest };
         tokio::select! {
             () = tokio::time::sleep(pause.max(EAGER.min(settings.poll_interval))) => {}
             changed = running.changed() => if changed.is_err() { return },
-            () = stir(usual, &mut status, &mut seen), if rests => {}
+            () = news(&mut seen, |seen| Agenda::of(seen) != last || (rests && !seen.at_rest)) => {}
+            // What is ill may write lines without end, and is looked at often enough.
+            () = line(&mut status), if is_well => {}
         }
     }
 }
 
-/// Ends when a node at rest is to be looked at before its time, but not before `usual` is over: something happens, or its
-/// engine writes a line, as it does when a route ends.
-async fn stir(usual: Duration, status: &mut watch::Receiver<ChildStatus>, seen: &mut watch::Receiver<Seen>) {
-    tokio::time::sleep(usual).await;
+/// Ends when what the driver knows is `new`.
+async fn news(seen: &mut watch::Receiver<Seen>, new: impl FnMut(&Seen) -> bool) {
     // Where nobody tells any more, this is about to end.
-    tokio::select! {
-        _ = status.changed() => {}
-        _ = seen.wait_for(|seen| !seen.at_rest) => {}
-    }
+    let _ = seen.wait_for(new).await;
 }
 
-/// The pause after so many eager looks in a row: what starts is seen soon, and what stays ill is no start.
-fn eager_pause(eager: u32) -> Duration {
-    EAGER.saturating_mul(1u32.checked_shl(eager / EAGER_LOOKS).unwrap_or(u32::MAX))
+/// Ends when the engine has written a line, as it does when a route ends or another leads.
+async fn line(status: &mut watch::Receiver<ChildStatus>) {
+    tokio::time::sleep(TALKATIVE).await;
+    let _ = status.changed().await;
 }
 
 /// The witness here. Its port is asked only where the group does not count on it.
@@ -146,7 +143,7 @@ async fn witness(
     view: &View,
 ) -> Option<(u32, Signs)> {
     let pid = seen.witness.pid?;
-    let duty = kept_duty(seen.secrets.as_ref()?.secrets.record()?, settings.node.as_str())?;
+    let duty = kept_duty(seen.record()?, settings.node.as_str())?;
     let jetstream = match &view.group {
         Some(group) => Some(group.has_current(&duty.name)),
         // Without a leader it does what it is for only if the engine is what is missing.
@@ -222,24 +219,4 @@ async fn route_to<'a>(monitor: &Monitor, target: &Node, routes: Option<&'a Route
     }
     let id = monitor.varz(target.monitor()).await.ok()?.server_id;
     routes.iter().find(|route| route.remote_id == id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_starts_is_seen_within_a_twentieth_of_a_second_and_what_stays_ill_is_asked_ever_less() {
-        assert_eq!(eager_pause(1), EAGER);
-        assert_eq!(eager_pause(EAGER_LOOKS), EAGER * 2);
-        let looks = |seconds: u64| {
-            let mut pauses = (1..).map(eager_pause).scan(Duration::ZERO, |at, pause| {
-                *at += pause;
-                Some(*at)
-            });
-            pauses.position(|at| at > Duration::from_secs(seconds)).unwrap_or_default()
-        };
-        assert!(looks(10) < 80, "{}", looks(10));
-        assert_eq!(eager_pause(u32::MAX), EAGER.saturating_mul(u32::MAX));
-    }
 }

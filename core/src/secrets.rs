@@ -26,6 +26,7 @@ pub use users::{Clients, Malformed, Permissions, PublicKey, Subject, User, UserN
 
 mod env;
 mod leaving;
+mod pairing;
 pub mod rotation;
 mod turns;
 mod users;
@@ -87,6 +88,10 @@ pub struct Record {
     pub founder: String,
     /// Tells this founding from any other of a forest of the same name.
     pub founding: String,
+    /// When, by the founder's clock.
+    pub founded_at: Option<Timestamp>,
+    /// The group is still to be made, by the founder and a second node: see [`Self::partner`].
+    pub is_pairing: bool,
     /// Who keeps the witness; `None`: there are real nodes enough.
     pub witness: Option<Duty>,
     /// The nodes whose turn it is to join the group on an empty store, or to be replaced; the first for longest.
@@ -182,11 +187,13 @@ impl Secrets {
     }
 
     /// `node` takes the duty of a witness that nobody has, or that the node has which leaves: whose witness then
-    /// stands in the record of its leaving, until it is out of the group. `None` where somebody has it.
+    /// stands in the record of its leaving, until it is out of the group. `None` where somebody has it, or the founder
+    /// has a partner in its place.
     #[must_use]
     pub fn take_witness(&self, node: &NodeId) -> Option<Self> {
-        let record = self.record.as_ref()?;
+        let record = self.record.as_ref().filter(|record| record.partner().is_none())?;
         let mut text = self.text.clone();
+        text.shift_remove(pairing::KEY);
         if let Some(duty) = &record.witness {
             let leaving = record.leaving.clone()?;
             if leaving.node != duty.node || leaving.node == node.as_str() || leaving.witness.is_some() {
@@ -309,14 +316,17 @@ fn read(text: &Map<String, Value>) -> Result<Record, Corrupt> {
         Some(duty) => Some(read_duty(duty)?),
     };
     let (rotations, rotation, is_rotating) = rotation::read(text)?;
+    let joining = turns::read(text)?;
     Ok(Record {
         rotations,
         rotation,
         is_rotating,
         founder: word(text.get("founder"), "founder")?,
         founding: word(text.get("founding"), "founding")?,
+        founded_at: text.get("founded_at").and_then(|time| time.as_str()?.parse().ok()),
+        is_pairing: pairing::read(text, &joining),
         witness,
-        joining: turns::read(text)?,
+        joining,
         leaving: match text.get("leaving") {
             None | Some(Value::Null) => None,
             Some(leaving) => Some(Leaving::read(leaving)?),

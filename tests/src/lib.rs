@@ -29,6 +29,7 @@ pub mod schema;
 pub mod screen;
 pub mod ssh;
 pub mod stand_in;
+pub mod stored;
 pub mod terminal;
 pub mod traces;
 pub mod vm;

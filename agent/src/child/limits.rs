@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Times and counts of one child's supervision.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Limits {
-    /// The shortest wait before another start.
+    /// The first wait before another start.
     pub backoff_first: Duration,
     /// The longest wait, and about the pace of a crash loop.
     pub backoff_max: Duration,
@@ -22,6 +22,13 @@ pub struct Limits {
     /// How long a shutdown waits for the end of a killed child.
     pub kill_wait: Duration,
     pub log: LogLimits,
+}
+
+impl Limits {
+    /// The wait after the end of a child that has been healthy for [`Limits::healthy_reset`]: long enough to tell why it ended.
+    pub fn backoff_proven(&self) -> Duration {
+        self.backoff_first / 20
+    }
 }
 
 impl Default for Limits {

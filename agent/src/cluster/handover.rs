@@ -15,7 +15,7 @@ use crate::settings::{EngineKind, Settings};
 
 const ORDER: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_millis(200);
 /// So long a server that has just been started may take to have all that the leader has.
 const LIMIT: Duration = Duration::from_secs(20);
 /// Leaders from here on let the one follow that they are asked for; older ones anybody, after seconds of voting.

@@ -8,6 +8,8 @@
 //!   elect one that has not half of what it expects (measured on both versions: three that expect seven);
 //! - the servers that make the group list nobody else: a server on an empty store expects as many voters as it
 //!   lists, and founder and witness are two, however many nodes wait for them;
+//! - where three or more are planted together, one of them is the founder's partner in the witness's place, in a turn that
+//!   nobody goes beside; where they do not come in time, the founder takes a witness after all;
 //! - a store that was never clustered is not started: as a member's, its streams would be deleted;
 //! - a node that leaves for good counts no more for how many there are, and hands its witness on to one that stays;
 //!   its own goes once the other's is in the group;
@@ -46,6 +48,8 @@ pub struct Inputs<'a> {
     pub member_reports_leader: bool,
     /// Those whose turn it is and who have been out of reach for long, or had it for all too long.
     pub stale: &'a BTreeSet<String>,
+    /// Has the founder waited long enough for those that were planted with it?
+    pub overdue: bool,
     /// Does the own server report one?
     pub own_reports_leader: bool,
     /// The meta group as its leader tells; `None`: there is no leader, or it could not be asked.
@@ -67,8 +71,10 @@ pub struct Plan {
     pub phase: Option<Phase>,
     /// This node has joined, and it is still its turn.
     pub ends_turn: bool,
-    /// This node makes the group: its servers list nobody else yet.
+    /// This node makes the group: its servers list nobody else yet,
     pub alone: bool,
+    /// but for this founder, whose partner it is.
+    pub beside: Option<String>,
     /// How many voters the engine is to expect, for as long as it joins.
     pub expects: Option<usize>,
 }
@@ -78,6 +84,8 @@ pub enum EnginePlan {
     Run,
     /// It may run once it is this node's turn, which those lose who are named.
     TakeTurn(Vec<String>),
+    /// It may run once this node is the founder's partner.
+    Pair,
     /// It has not joined, and it is another's turn by now: it stops, and joins in a later turn.
     Yield(String),
     /// It is not started; one that runs is left alone.
@@ -95,6 +103,8 @@ pub enum WitnessPlan {
     Wait(Wait),
     /// This node takes the duty, which nobody has.
     Take,
+    /// The same, for no partner has come to found the group with, or this one is out of reach.
+    FallBack(Option<String>),
     /// This node leads the group, in which a witness of before is left over, without a server: it goes.
     RemoveGhost(String),
     /// It is recorded that it may be taken out.
@@ -121,6 +131,8 @@ pub enum Wait {
     Founder(String),
     /// The same, on the founder itself: its store was lost, and perhaps the forest with it.
     FounderLost,
+    /// It founds the group with one of those that were planted with it.
+    Partner,
     /// Another node joins first.
     Turn(String),
     /// The witness has no store and the group no leader.
@@ -152,6 +164,10 @@ impl Wait {
                 Reason::FounderLost,
                 "this node founded the forest and its store is empty; no member reports a meta leader".to_owned(),
             ),
+            Self::Partner => (
+                Reason::WaitsForFounder,
+                "the group is founded as soon as three of the nodes that were planted together are there".to_owned(),
+            ),
             Self::Turn(node) => (
                 Reason::WaitsForFounder,
                 format!("{node} is joining the group; nodes on empty stores join one after the other"),
@@ -169,7 +185,15 @@ pub fn decide(inputs: &Inputs<'_>) -> Plan {
     let Some(record) = inputs.record else {
         let engine = if inputs.engine_runs { EnginePlan::Run } else { EnginePlan::Wait(Wait::Secrets) };
         let witness = WitnessPlan::Leave;
-        return Plan { engine, witness, phase: None, ends_turn: false, alone: false, expects: None };
+        return Plan {
+            engine,
+            witness,
+            phase: None,
+            ends_turn: false,
+            alone: false,
+            beside: None,
+            expects: None,
+        };
     };
     let engine = engine(inputs, record);
     let witness = witness(inputs, record, &engine);
@@ -182,14 +206,17 @@ pub fn decide(inputs: &Inputs<'_>) -> Plan {
     // A marker of the founding that came back later must not cut a member off its peers.
     let is_made = inputs.engine_runs && inputs.own_reports_leader;
     let expects = turn.and_then(|turn| turn.expects).filter(|_| !ends_turn);
-    Plan { engine, witness, phase, ends_turn, alone: founds(inputs, record) && !is_made, expects }
+    let beside = (is_partner(inputs, record) && !is_made).then(|| record.founder.clone());
+    let alone = beside.is_some() || (founds(inputs, record) && !is_made);
+    Plan { engine, witness, phase, ends_turn, alone, beside, expects }
 }
 
 /// How many voters a server expects that joins a forest of so many nodes: more than twice as many as can join at once,
-/// those among them that are not known yet.
+/// those among them that are not known yet. `None`: it joins alone, for a store that was begun goes by what it expected
+/// then, which as a partner was two.
 #[must_use]
-pub fn expected(nodes: usize) -> usize {
-    2 * (nodes + 4)
+pub fn expected(nodes: usize, is_new: bool) -> Option<usize> {
+    is_new.then_some(2 * (nodes + 4))
 }
 
 /// The marker, where it speaks of this founding.
@@ -202,6 +229,25 @@ fn founds(inputs: &Inputs<'_>, record: &Record) -> bool {
     record.founder == inputs.me && marked(inputs, record) == Some(Phase::Founding)
 }
 
+/// Is this node to make the group with the founder, and was not seen in it yet?
+fn is_partner(inputs: &Inputs<'_>, record: &Record) -> bool {
+    record.partner() == Some(inputs.me) && marked(inputs, record) != Some(Phase::Member)
+}
+
+/// May it become that? With fewer than three the two would need a witness at once.
+fn may_pair(inputs: &Inputs<'_>, record: &Record) -> bool {
+    let are_there = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.me);
+    let is_new = inputs.marker.is_none();
+    inputs.fresh && record.seeks_partner() && is_new && are_there && inputs.nodes.len() >= ENOUGH
+}
+
+/// Has this founder waited in vain? A partner that has voted is one of the group, and no witness can take its place.
+fn falls_back(inputs: &Inputs<'_>, record: &Record) -> bool {
+    let is_late = record.partner().map_or(inputs.overdue, |partner| inputs.stale.contains(partner));
+    let has_voted = inputs.store == Store::Clustered || inputs.own_reports_leader;
+    record.is_pairing && founds(inputs, record) && is_late && !has_voted
+}
+
 fn engine(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     let foreign = inputs.marker.is_some_and(|marker| marker.founding != record.founding);
     let member = match inputs.store {
@@ -212,10 +258,14 @@ fn engine(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     match inputs.store {
         Store::Standalone => EnginePlan::Wait(Wait::Standalone),
         Store::Clustered | Store::Begun if foreign => EnginePlan::Wait(Wait::OtherFounding),
+        // Started alone it would call for a vote in vain, and the next comes 4 to 9 s later.
+        Store::Empty if founds(inputs, record) && record.seeks_partner() => EnginePlan::Wait(Wait::Partner),
         _ if member || founds(inputs, record) => EnginePlan::Run,
+        _ if inputs.fresh && is_partner(inputs, record) => EnginePlan::Run,
         _ if inputs.engine_runs => yields(inputs, record).map_or(EnginePlan::Run, EnginePlan::Yield),
         _ if inputs.member_reports_leader && inputs.fresh => join(inputs, record),
         _ if record.founder == inputs.me => EnginePlan::Wait(Wait::FounderLost),
+        _ if may_pair(inputs, record) => EnginePlan::Pair,
         _ => EnginePlan::Wait(Wait::Founder(record.founder.clone())),
     }
 }
@@ -237,7 +287,7 @@ fn join(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     }
     let (over, at_it): (Vec<_>, Vec<_>) = record.joining.iter().cloned().partition(is_over);
     match at_it.first() {
-        Some(turn) if !may_join(Some(expected(inputs.nodes.len())), &at_it) => {
+        Some(turn) if !may_join(expected(inputs.nodes.len(), inputs.store == Store::Empty), &at_it) => {
             EnginePlan::Wait(Wait::Turn(turn.node.clone()))
         }
         _ => EnginePlan::TakeTurn(over.into_iter().map(|turn| turn.node).collect()),
@@ -272,6 +322,7 @@ fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Witness
     }
     let Some(duty) = record.witness.clone() else {
         return match inputs.fresh {
+            true if falls_back(inputs, record) => WitnessPlan::FallBack(record.partner().map(str::to_owned)),
             true if few && inputs.group.is_some() => WitnessPlan::Take,
             true => WitnessPlan::Absent,
             false => WitnessPlan::Leave,

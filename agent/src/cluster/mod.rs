@@ -21,6 +21,7 @@
 pub mod apart;
 pub mod companion;
 pub mod door;
+pub mod first_vote;
 pub mod front;
 pub mod gather;
 pub mod handover;

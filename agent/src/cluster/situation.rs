@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::address::Address;
 use forest_core::registry::Node;
 use forest_core::secrets::Record;
+use jiff::Timestamp;
 
 use crate::cluster::machine::{Inputs, Plan, WitnessPlan, WitnessState, decide, kept_duty};
 use crate::cluster::marker::MarkerFile;
@@ -19,6 +20,8 @@ use crate::settings::{EngineKind, Settings};
 /// What was read longer ago than so many intervals, and this, is no fresh knowledge.
 const FRESH_INTERVALS: u32 = 3;
 const FRESH_SLACK: Duration = Duration::from_secs(5);
+/// So long a founder waits for those that were planted with it. Going by way of a witness costs less than waiting longer.
+const PAIRING: Duration = Duration::from_secs(10);
 
 /// The decision, and what it was made of.
 #[derive(Debug, Clone)]
@@ -31,6 +34,8 @@ pub struct Situation {
     pub nodes: BTreeSet<String>,
     /// Where the servers that are to be listed take routes, this one's too.
     pub routes: Vec<SocketAddr>,
+    /// Where the founder's does, whose partner this node is.
+    pub founder: Option<SocketAddr>,
     store: Store,
     has_peers: bool,
 }
@@ -64,6 +69,7 @@ impl Situation {
             witness: WitnessState { runs: seen.witness.active, stored },
             member_reports_leader: view.member.is_some(),
             stale: &stale,
+            overdue: record.as_ref().is_some_and(is_overdue),
             own_reports_leader: view.own_leader.is_some() && view.answers == seen.engine.pid,
             group: view.group.as_ref(),
         });
@@ -74,8 +80,11 @@ impl Situation {
             // With fewer than three nodes all lies where NimsForest runs: what it needs to go on is to be there, too.
             plan.witness = WitnessPlan::Leave;
         }
-        let listed = if plan.alone { &[] } else { &followed.others[..] };
-        Ok(Self { routes: routes(settings, seen.address, listed), plan, record, nodes, store, has_peers })
+        let founder = followed.others.iter().find(|node| plan.beside.as_deref() == Some(node.id.as_str()));
+        let listed =
+            if plan.alone { founder.map_or(&[][..], std::slice::from_ref) } else { &followed.others };
+        let (routes, founder) = (routes(settings, seen.address, listed), founder.map(Node::routes));
+        Ok(Self { routes, founder, plan, record, nodes, store, has_peers })
     }
 
     /// Is the engine to found a group? One whose store is new joins else.
@@ -96,6 +105,11 @@ impl Situation {
     pub fn is_new(&self) -> bool {
         self.store == Store::Empty
     }
+}
+
+/// The clock of a new machine may be set meanwhile, either way: that ends the waiting too.
+fn is_overdue(record: &Record) -> bool {
+    record.founded_at.is_none_or(|at| Timestamp::now().duration_since(at).unsigned_abs() >= PAIRING)
 }
 
 /// Where the engines of this node and of `others` take routes.

@@ -19,7 +19,7 @@ use crate::removal::RemovalMarker;
 use crate::settings::Settings;
 
 /// Between two looks at what came of it.
-const PAUSE: Duration = Duration::from_millis(200);
+const PAUSE: Duration = Duration::from_millis(50);
 /// An agent that is silent for so long is believed to be gone; one that is being replaced is silent for a moment.
 const SILENT: Duration = Duration::from_secs(30);
 

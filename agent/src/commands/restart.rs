@@ -21,7 +21,7 @@ use crate::engine::writer::Written;
 use crate::settings::{EngineKind, Settings};
 use crate::steps;
 
-const PAUSE: Duration = Duration::from_millis(250);
+const PAUSE: Duration = Duration::from_millis(100);
 /// So long NimsForest has to stay well: its server answers before its application has begun, which may end it.
 const STEADY: Duration = Duration::from_secs(3);
 

@@ -43,8 +43,9 @@ const VERSION_DEADLINE: Duration = Duration::from_secs(60);
 /// Between two tries to execute a file that is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A thread that waited for the disk or the share ends, if nobody has work for it within this: passes are seconds apart.
-const SPARE_THREAD: Duration = Duration::from_millis(500);
+/// A thread that waited for the disk or the share ends, if nobody has work for it within this: one stays, for the
+/// look at the disks each second.
+const SPARE_THREAD: Duration = Duration::from_millis(1500);
 
 /// How long an end waits for an update of the registry that is under way: it holds the lease.
 const UPDATE_BOUND: Duration = Duration::from_secs(10);

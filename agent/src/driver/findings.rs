@@ -297,7 +297,7 @@ fn witness_ill(sources: &Sources<'_>) -> Option<Fault> {
 }
 
 fn duty<'a>(sources: &Sources<'a>) -> Option<&'a Duty> {
-    sources.seen.secrets.as_ref()?.secrets.record()?.witness.as_ref()
+    sources.seen.record()?.witness.as_ref()
 }
 
 fn nats(sources: &Sources<'_>, judge: fn(&crate::node::EngineObservation) -> Verdict) -> Finding {

@@ -19,6 +19,8 @@ use crate::steps::{Look, StepName};
 
 /// The longest pause between two tries of a step that fails.
 pub const SLOWEST_RETRY: Duration = Duration::from_secs(60);
+/// No step goes through more until it stands.
+const MOST_STAGES: usize = 24;
 
 #[derive(Debug)]
 pub enum Event {
@@ -62,7 +64,19 @@ pub struct StepRecord {
     /// What stands is the fault of an act, which says more than what a look finds: it stays until an act ends.
     act_failed: bool,
     failures: u32,
+    /// What was due and what was done since it stood last, in words.
+    stages: Vec<String>,
     retry_at: Option<Instant>,
+}
+
+impl StepRecord {
+    /// A step that comes to something new gets on, and does not wait as one does that spins.
+    fn comes_to(&mut self, stage: &str) {
+        if self.stages.len() < MOST_STAGES && self.stages.iter().all(|known| known != stage) {
+            self.stages.push(stage.to_owned());
+            (self.failures, self.retry_at) = (0, None);
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -83,6 +97,7 @@ impl Machine {
             acting: false,
             act_failed: false,
             failures: 0,
+            stages: Vec::new(),
             retry_at: None,
         };
         let records = steps.iter().map(|step| (*step, record.clone())).collect();
@@ -141,10 +156,12 @@ impl Machine {
                 record.standing = Standing::Stands(detail);
                 record.act_failed = false;
                 record.failures = 0;
+                record.stages.clear();
                 record.retry_at = None;
             }
             Ok(Look::Differs(fault)) => {
                 if !record.act_failed {
+                    record.comes_to(&fault.message);
                     record.standing = Standing::Due(fault);
                 }
                 if record.retry_at.is_none_or(|at| now >= at) && !record.acting {
@@ -177,9 +194,10 @@ impl Machine {
         let record = &mut self.records[index].1;
         record.acting = false;
         match result {
-            Ok(_) => {
+            Ok(deed) => {
                 // Only a look can say that it stands. An act that claims success and changes nothing must not spin.
                 record.act_failed = false;
+                record.comes_to(&deed);
                 record.failures = record.failures.saturating_add(1);
                 record.retry_at = Some(now + if record.failures > 3 { first_retry } else { Duration::ZERO });
             }
@@ -309,6 +327,24 @@ mod tests {
         };
         assert_eq!(pass(&mut machine, now, world), [StepName::Registry]);
         assert_eq!(pass(&mut machine, now, world), []);
+    }
+
+    #[test]
+    fn acts_that_get_on_follow_each_other_at_once_and_none_spins() {
+        let at_once = |deed: fn(usize) -> usize| {
+            let (step, now) = (StepName::Leave, Instant::now());
+            let mut machine = Machine::new(&[step], Duration::from_secs(5));
+            machine.step(Event::PassDue, now, 0.0);
+            let acts = |number: &usize| {
+                let actions = machine.step(Event::Looked(step, Ok(differs())), now, 0.0);
+                machine.step(Event::Acted(step, Ok(deed(*number).to_string())), now, 0.0);
+                actions.contains(&Action::Act(step))
+            };
+            (0..100).take_while(acts).count()
+        };
+        assert_eq!(at_once(|_| 0), 4);
+        assert_eq!(at_once(|number| number % 2), 5);
+        assert_eq!(at_once(|number| number), MOST_STAGES + 2);
     }
 
     #[test]

@@ -23,11 +23,13 @@ pub(super) struct Publisher {
     systemd: systemd::Notifier,
     status: String,
     voice: Voice,
+    /// Was the founder waiting for those that were planted with it?
+    was_pairing: bool,
 }
 
 impl Publisher {
     pub(super) fn new(snapshots: watch::Sender<Arc<Snapshot>>, systemd: systemd::Notifier) -> Self {
-        Self { snapshots, systemd, status: String::new(), voice: Voice::default() }
+        Self { snapshots, systemd, status: String::new(), voice: Voice::default(), was_pairing: false }
     }
 
     /// Publishes how things stand. `ending`: the step's name while the agent ends.
@@ -36,6 +38,7 @@ impl Publisher {
         let last = Arc::clone(&self.snapshots.borrow());
         let mut events = last.events.clone();
         self.say_changes(&last.findings, &found, &mut events, sources.now);
+        self.say_fallback(sources, &mut events);
         let step = ending.unwrap_or_else(|| step(sources, &found));
         if step != last.step {
             let status = if step == "ready" { "pass" } else { "at" };
@@ -94,6 +97,17 @@ impl Publisher {
         }
     }
 
+    fn say_fallback(&mut self, sources: &Sources<'_>, events: &mut Events) {
+        let Some(record) = sources.seen.record() else { return };
+        if std::mem::replace(&mut self.was_pairing, record.is_pairing) && record.witness.is_some() {
+            let message = format!(
+                "the nodes that were planted together did not come in time: {} founds the group with a witness",
+                record.founder
+            );
+            events.push(StepName::Witness.as_str(), "at", None, &message);
+        }
+    }
+
     /// Counts what the agent has done.
     pub(super) fn acted(&self, step: StepName, is_done: bool, took: Duration) {
         self.snapshots
@@ -140,7 +154,7 @@ fn role(sources: &Sources<'_>) -> Role {
 
 /// Is the group that this node is in one that it has founded?
 fn founded(sources: &Sources<'_>) -> bool {
-    let record = sources.seen.secrets.as_ref().and_then(|read| read.secrets.record());
+    let record = sources.seen.record();
     record.is_some_and(|record| record.founder == sources.settings.node.as_str())
 }
 

@@ -16,11 +16,12 @@ use crate::driver::complaint::Complaints;
 use crate::driver::diagnosis::diagnose;
 use crate::driver::findings::Sources;
 use crate::driver::machine::{Action, Event, Machine};
-use crate::driver::publish::{Publisher, STOPPING};
+use crate::driver::publish::Publisher;
 use crate::driver::telling::Telling;
 use crate::driver::vigil::{Room, Vigil};
 use crate::fault::Fault;
-use crate::node::{ChildName, ChildView, NO_RELOAD, Observation, Seen, Snapshot};
+use crate::follow::Changes;
+use crate::node::{ChildName, ChildView, Observation, Seen, Snapshot};
 use crate::settings::Settings;
 use crate::signals::Request;
 use crate::state::Requests;
@@ -28,6 +29,8 @@ use crate::steps::{Look, Looked, Step, StepName};
 use crate::systemd;
 
 mod ailing;
+mod bell;
+mod ending;
 mod lives;
 mod rest;
 
@@ -66,7 +69,7 @@ pub struct Parts {
     /// What the prober sees.
     pub observations: mpsc::Receiver<Observation>,
     /// Told whenever the registry or the secrets were written by anybody.
-    pub changes: mpsc::Receiver<()>,
+    pub changes: Changes,
     /// What the prober is to look at.
     pub targets: watch::Sender<Seen>,
     /// Where the snapshots go.
@@ -98,7 +101,7 @@ pub struct Driver {
     settings: Arc<Settings>,
     children: Supervisors,
     observations: mpsc::Receiver<Observation>,
-    changes: mpsc::Receiver<()>,
+    changes: Changes,
     targets: watch::Sender<Seen>,
     running: watch::Sender<Option<u32>>,
     wants: mpsc::UnboundedReceiver<(ChildName, Want)>,
@@ -126,6 +129,10 @@ pub struct Driver {
     publisher: Publisher,
     systemd: systemd::Notifier,
     calm: Calm,
+    /// When the last pass began that read the share.
+    share_read: Instant,
+    /// Does this pass take the share for unchanged?
+    spares_share: bool,
     /// What commands have left word of.
     asked: Requests,
 }
@@ -165,6 +172,8 @@ impl Driver {
             jobs: FuturesUnordered::new(),
             systemd,
             calm: Calm::new(Instant::now()),
+            share_read: Instant::now(),
+            spares_share: false,
             asked: Requests::default(),
         }
     }
@@ -178,6 +187,7 @@ impl Driver {
         passes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut beats = tokio::time::interval(BEAT.min(self.settings.poll_interval));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let bell = bell::Bell::at(&self.settings.state_dir);
         self.systemd.ready();
         self.heed_removal();
         loop {
@@ -189,6 +199,7 @@ impl Driver {
                     // Its end is told of.
                     goes_on = self.look_at_disks();
                 }
+                Some(()) = bell.rings(), if !self.disks_are_seen => goes_on = self.look_at_disks(),
                 Some(done) = self.jobs.next() => {
                     // The next look comes at once, and a beat each second tells of one that hangs.
                     let is_look = matches!(done, Done::Looked(..));
@@ -198,7 +209,7 @@ impl Driver {
                 Ok(()) = self.engine.changed() => self.engine_changed(),
                 Ok(()) = self.witness.changed() => self.witness_changed(),
                 Ok(()) = self.front.changed() => self.front_changed(),
-                Some(()) = self.changes.recv() => self.pass_at_once(),
+                Some(()) = self.changes.next() => self.pass_at_once(),
                 Ok(()) = self.seen.rulings.0.changed() => self.pass_at_once(),
                 Some(observation) = self.observations.recv() => self.observed(observation),
                 Some((child, want)) = self.wants.recv() => self.tell(child, want),
@@ -228,7 +239,10 @@ impl Driver {
 
     fn look(&mut self, name: StepName) {
         let Some(step) = self.steps.get(&name) else { return };
-        let look = step.look(self.seen.clone());
+        let look = match self.unchanged(name) {
+            Some(looked) => std::future::ready(looked).boxed(),
+            None => step.look(self.seen.clone()),
+        };
         self.jobs.push(Box::pin(async move {
             let looked = tokio::time::timeout(LOOK_DEADLINE, look.then(Looked::noted)).await;
             Done::Looked(name, looked.unwrap_or_else(|_| Err(overdue(name, LOOK_DEADLINE)).into()))
@@ -270,10 +284,12 @@ impl Driver {
     }
 
     fn looked(&mut self, name: StepName, looked: Looked) {
-        let binary = self.seen.binary;
+        let (binary, place) = (self.seen.binary, self.seen.place());
         for fact in looked.facts {
             self.seen.learn(fact);
         }
+        // The entry is to name another address.
+        self.spares_share &= self.seen.place() == place;
         if binary.is_some() && self.seen.binary != binary {
             // Another executable: what the last one died of says nothing about it.
             self.children.engine.retry();
@@ -305,6 +321,7 @@ impl Driver {
                 }
             }
         }
+        self.spares_share = false;
         self.feed(Event::Acted(name, result));
     }
 
@@ -363,7 +380,10 @@ impl Driver {
 
     fn observed(&mut self, observation: Observation) {
         let is_well = self.heed_application(&observation);
-        self.children.engine.healthy(is_well);
+        // One that leaves ends before its supervisor is told, which is not to start it again in that moment.
+        let leaving = self.seen.record().and_then(|record| record.leaving.as_ref());
+        let stays = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
+        self.children.engine.healthy(is_well && stays);
         self.heed_signs(&observation);
         // A leader that has come, a member that is current now: steps wait for it.
         let changed = self.seen.observed(&observation);
@@ -403,89 +423,6 @@ impl Driver {
             now: Instant::now(),
         };
         self.publisher.publish(&sources, None);
-    }
-
-    /// In the background: the newer agent may take its time, and a stop comes first.
-    fn check_reload(&mut self) {
-        let check = (self.reload_allowed)();
-        self.jobs.push(Box::pin(async move { Done::ReloadChecked(check.await) }));
-    }
-
-    fn reload_checked(&mut self, allowed: Result<(), String>) -> Option<Ending> {
-        while let Ok(request) = self.requests.try_recv() {
-            if request == Request::Stop {
-                return Some(Ending::Stop);
-            }
-        }
-        match allowed {
-            Ok(()) => Some(Ending::Reload),
-            Err(why) => {
-                let refusal = format!("{NO_RELOAD}: {why}; this agent goes on as it was");
-                // `systemctl reload` has long ended well.
-                self.publisher.event("reload", &refusal);
-                tracing::error!("{refusal}");
-                None
-            }
-        }
-    }
-
-    /// Ends the children or lets go of them, and goes on saying how they are until that is done.
-    async fn end(mut self, ending: Ending) -> Ending {
-        let (step, message) = match ending {
-            Ending::Stop => {
-                self.systemd.stopping();
-                (STOPPING, "the agent stops, and its children")
-            }
-            Ending::Reload => {
-                self.systemd.reloading();
-                ("reload", "a newer agent takes over; the children go on")
-            }
-        };
-        self.publisher.event(step, message);
-        let done = end_children(ending, self.children);
-        tokio::pin!(done);
-        let mut beats = tokio::time::interval(BEAT);
-        loop {
-            let (engine, witness) = (self.engine.borrow_and_update().clone(), self.witness.borrow().clone());
-            let sources = Sources {
-                settings: &self.settings,
-                machine: &self.machine,
-                seen: &self.seen,
-                engine: &engine,
-                witness: &witness,
-                diagnosis: None,
-                complaint: None,
-                observation: self.observation.as_ref(),
-                now: Instant::now(),
-            };
-            self.publisher.publish(&sources, (ending == Ending::Stop).then_some(STOPPING));
-            tokio::select! {
-                () = &mut done => return ending,
-                _ = beats.tick() => self.systemd.alive(),
-                Ok(()) = self.engine.changed() => {}
-            }
-        }
-    }
-}
-
-async fn end_children(ending: Ending, children: Supervisors) {
-    let Supervisors { engine, witness, companion, front } = children;
-    match ending {
-        Ending::Reload => {
-            tokio::join!(engine.detach(), witness.detach(), companion.detach(), front.detach());
-        }
-        Ending::Stop => {
-            let (engine, witness, companion, front) =
-                tokio::join!(engine.shutdown(), witness.shutdown(), companion.shutdown(), front.shutdown());
-            for (name, ended) in
-                [("engine", engine), ("witness", witness), ("companion", companion), ("front", front)]
-            {
-                match ended {
-                    Ok(()) => tracing::info!("the {name} is stopped"),
-                    Err(fault) => tracing::error!(reason = fault.reason.code(), "the {name}: {fault}"),
-                }
-            }
-        }
     }
 }
 

@@ -22,7 +22,7 @@ const SHOWS: &str = "Entering lame duck mode";
 const CLOSES: &str = "Initiating JetStream Shutdown";
 const CLOSED: &str = "JetStream Shutdown\n";
 /// One that says nothing of that by now keeps the store open until its last client is gone.
-const HANDED_ON: Duration = Duration::from_secs(2);
+const HANDED_ON: Duration = Duration::from_millis(1500);
 
 /// Signals the server `pid`, whose log is `log`, until it shows that it heard, ends it once it leads nothing any more, and
 /// waits for that end; `false`: it lives on, or could not be signalled.

@@ -180,7 +180,7 @@ impl Keeper {
         if seen.registry.is_none() {
             return;
         }
-        let record = seen.secrets.as_ref().and_then(|read| read.secrets.record());
+        let record = seen.record();
         let me = self.settings.node.to_string();
         let nodes = Nodes::of(&self.settings, seen.followed().names(), record);
         let begun = self.tenure.hold().is_some() || self.tenure.last().is_some();
@@ -397,7 +397,7 @@ impl Keeper {
             Next::Sweep => streams::sweep(api).await.map(drop),
             Next::Lead(Led::Decomposer, to) => streams::lead_decomposer(api, to).await,
             Next::Lead(Led::Meta, to) => {
-                let Some(record) = seen.secrets.as_ref().and_then(|read| read.secrets.record()) else {
+                let Some(record) = seen.record() else {
                     return Ok(());
                 };
                 let at = self.settings.listen.client;

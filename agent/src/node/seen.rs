@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use forest_core::address::Address;
 use forest_core::health::{CertificateReport, Outside};
 use forest_core::registry::{Followed, Node, Registry};
-use forest_core::secrets::{Progress, Secrets, Turn};
+use forest_core::secrets::{Progress, Record, Secrets, Turn};
 use tokio::sync::mpsc;
 
 use crate::child::{ChildPhase, ChildStatus, Want};
@@ -19,6 +19,8 @@ use crate::share::ShareDir;
 
 /// So many names of servers are kept in mind: others write how many witnesses there have been.
 const MOST_NAMES: usize = 10_000;
+/// A server dials again after a second: looks that come sooner tell nothing new of a route that is missing.
+const REDIAL: Duration = Duration::from_millis(900);
 
 /// What the steps know of each other. A clone is cheap.
 #[derive(Debug, Clone, Default)]
@@ -65,8 +67,8 @@ pub struct Seen {
     pub turns: Turns,
     /// In how many looks in a row the engine was deaf to the meta leader.
     pub deaf_looks: u32,
-    /// In how many looks in a row the engine had no route to a node whose cluster port answers.
-    pub routeless_looks: u32,
+    /// In how many looks in a row the engine had no route to a node whose cluster port answers, and when the last was that counted.
+    pub routeless: Option<(u32, Instant)>,
     /// Does this node's server have a route to every other node's?
     pub routed: bool,
     /// How far the engine has carried out a rotation of credentials.
@@ -205,8 +207,10 @@ impl Seen {
         self.turns = self.turns.seen(joining, observation.at);
         self.deaf_looks = if observation.is_deaf() { self.deaf_looks.saturating_add(1) } else { 0 };
         self.routed = observation.peers.iter().all(|peer| peer.route);
-        self.routeless_looks =
-            if observation.lacks_a_route() { self.routeless_looks.saturating_add(1) } else { 0 };
+        self.routeless = observation.lacks_a_route().then(|| match self.routeless {
+            Some((looks, at)) if observation.at < at + REDIAL => (looks, at),
+            before => (before.map_or(1, |(looks, _)| looks.saturating_add(1)), observation.at),
+        });
         if observation.view.own_leader.is_some() {
             self.led = observation.pid;
         }
@@ -236,7 +240,7 @@ impl Seen {
     /// Is this the node that runs NimsForest? The others stand by.
     #[must_use]
     pub fn is_active(&self, settings: &Settings) -> bool {
-        let record = self.secrets.as_ref().and_then(|read| read.secrets.record());
+        let record = self.record();
         let founded = || record.is_none_or(|record| record.founder == settings.node.as_str());
         settings.engine.kind == EngineKind::Nimsforest
             && match self.rulings.latest() {
@@ -244,6 +248,12 @@ impl Seen {
                 Ruling::StandsBy => false,
                 Ruling::Prepares | Ruling::Runs(_) => true,
             }
+    }
+
+    /// The founding, by the secrets as they were read last.
+    #[must_use]
+    pub fn record(&self) -> Option<&Record> {
+        self.secrets.as_ref()?.secrets.record()
     }
 
     /// Who the forest's nodes are, by the last good registry.
@@ -285,14 +295,14 @@ impl Seen {
 
     /// Whose turn it is to join, by the secrets as they were read last.
     pub(crate) fn joining(&self) -> &[Turn] {
-        let record = self.secrets.as_ref().and_then(|read| read.secrets.record());
+        let record = self.record();
         record.map_or(&[], |record| &record.joining)
     }
 
     /// How far the rotation of credentials is, by the secrets as they were read last.
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
-        Some(self.secrets.as_ref()?.secrets.record()?.progress())
+        Some(self.record()?.progress())
     }
 
     /// How far this node has carried it out: its servers, and the copy that it keeps.

@@ -57,7 +57,7 @@ impl SysAt {
     /// NimsForest's place.
     #[must_use]
     pub fn of(settings: &Settings, seen: &Seen) -> Option<Self> {
-        let record = seen.secrets.as_ref()?.secrets.record()?;
+        let record = seen.record()?;
         let (at, witness) = match settings.engine.kind {
             EngineKind::NatsServer => (settings.listen.client, None),
             EngineKind::Nimsforest => {

@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use super::disk::off_thread;
 use super::registry::{READ, Registrar};
 use super::share::hung;
-use crate::cluster::machine::{SecretsDue, secrets_due};
+use crate::cluster::machine::{ENOUGH, SecretsDue, secrets_due};
 use crate::cluster::marker::{MarkerFile, Phase};
 use crate::fault::{Fault, chain};
 use crate::files::put;
@@ -96,6 +96,9 @@ impl SecretsKeeper {
                     if settings.engine.kind == EngineKind::Nimsforest {
                         return Ok(founded);
                     }
+                    let is_pairing = registry.founders(&settings.forest).len() >= ENOUGH;
+                    let founded =
+                        if is_pairing { founded.and_then(|it| it.seeking_partner()) } else { founded };
                     let authority = Authority::generate(&settings.forest, now)
                         .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;
                     Ok(founded.and_then(|founded| founded.certified_by(&authority)))

@@ -3,15 +3,13 @@
 //! The group's plan is made by [`crate::cluster::machine`]; `decide`, pure, says what it comes to here.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use forest_core::reason::Reason;
 use forest_core::secrets::{Duty, Secrets};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex as AsyncMutex;
-use tokio::time::{sleep, timeout};
 
 use super::disk::off_thread;
 use super::secrets::SecretsKeeper;
@@ -19,6 +17,7 @@ use super::server::ServerProgram;
 use crate::child::Want;
 use crate::cluster::apart;
 use crate::cluster::companion::Companion;
+use crate::cluster::first_vote::until_listens;
 use crate::cluster::machine::{WitnessPlan, kept_duty};
 use crate::cluster::reload::reload;
 use crate::cluster::situation::Situation;
@@ -32,7 +31,7 @@ use crate::engine::restart::RestartFile;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::{Unanswered, dialable};
+use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::strays::{self, Stray};
 use crate::nimsforest::streams::KEPT;
 use crate::node::{ChildName, Fact, Ruling, Seen, SysAt, Wants};
@@ -42,11 +41,6 @@ use decide::{Deed, Found, Run, absent, decide};
 
 mod decide;
 mod order;
-
-/// An engine that is being started takes routes within so long, or later than it is waited for.
-const ENGINE_STARTS: Duration = Duration::from_secs(3);
-/// Between two tries to reach its route port.
-const DIAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The step. What it wants goes to the driver, which tells the witness's supervisor.
 #[derive(Clone)]
@@ -232,6 +226,10 @@ impl WitnessStep {
                 self.record(&seen, move |secrets| secrets.take_witness(&node)).await?;
                 Ok("this node keeps the witness now".to_owned())
             }
+            (Deed::FallBack(partner), _) => {
+                self.record(&seen, move |secrets| secrets.fall_back(&node, partner.as_deref())).await?;
+                Ok("no partner is waited for any more".to_owned())
+            }
             (Deed::Retire(name), _) => {
                 let done = format!("the witness {name} is to go");
                 self.record(&seen, move |secrets| secrets.retire_witness(&name)).await?;
@@ -255,7 +253,7 @@ impl WitnessStep {
     /// Only one that has answered outlives being told.
     async fn has_read(&self, seen: &Seen, pid: u32) -> bool {
         let note = NoteFile::new(&self.settings);
-        let record = seen.secrets.as_ref().and_then(|read| read.secrets.record());
+        let record = seen.record();
         let duty = record.and_then(|record| kept_duty(record, self.settings.node.as_str()));
         let counts =
             |duty: &Duty| seen.view.group.as_ref().is_some_and(|group| group.has_current(&duty.name));
@@ -300,24 +298,11 @@ impl WitnessStep {
         .await?;
         nats_server::check_config(&planned.command, &planned.file).await?;
         if !seen.witness.active {
-            self.engine_listens().await;
+            until_listens(self.settings.listen.cluster).await;
         }
         // A running one is not told: it finds the others by the engine beside it, and reads this at its next start.
         self.want(Want::Run(planned.command));
         Ok(format!("the witness {} is to run", duty.name))
-    }
-
-    /// Waits, for a moment, until the engine takes routes. A witness that dials too early tries again only a second later;
-    /// by then both have called for a vote, and the next one comes 4 to 9 s after that (measured, both versions).
-    async fn engine_listens(&self) {
-        let at = dialable(self.settings.listen.cluster);
-        let listens = async {
-            while TcpStream::connect(at).await.is_err() {
-                sleep(DIAL_INTERVAL).await;
-            }
-        };
-        // One that does not come is no reason to be without the witness.
-        let _ = timeout(ENGINE_STARTS, listens).await;
     }
 
     /// Brings streams off the witness `name`.
@@ -349,7 +334,7 @@ impl WitnessStep {
 /// Streams that are to come off the witness here. While a node leaves, NimsForest's are moved by who runs it, by way of
 /// the witness perhaps.
 fn strays_of(seen: &Seen) -> Vec<&Stray> {
-    let record = seen.secrets.as_ref().and_then(|read| read.secrets.record());
+    let record = seen.record();
     let is_claimed = !matches!(seen.rulings.latest(), Ruling::Unknown | Ruling::Founder);
     let moved = is_claimed && record.is_some_and(|record| record.leaving.is_some());
     let strays = seen.view.strays.iter();

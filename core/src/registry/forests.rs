@@ -14,6 +14,13 @@ impl Registry {
         let forests = self.root().get("forests").and_then(Value::as_object);
         forests.into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
+
+    /// The nodes that the laptop has planted together with the forest, as written; none where it does not say.
+    #[must_use]
+    pub fn founders(&self, forest: &ForestId) -> Vec<&str> {
+        let founders = self.forest(forest).and_then(|record| record.get("founders")?.as_array());
+        founders.into_iter().flatten().filter_map(Value::as_str).collect()
+    }
 }
 
 /// The registry with the forest's record as `edit` leaves it; one with nothing but its `id` is made if need be.

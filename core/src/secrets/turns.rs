@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::{Secrets, word};
+use super::{Secrets, pairing, word};
 use crate::id::NodeId;
 use crate::registry::Corrupt;
 
@@ -50,8 +50,9 @@ pub(super) fn read(text: &Map<String, Value>) -> Result<Vec<Turn>, Corrupt> {
     Ok(turns)
 }
 
-/// Replaces what `text` says of turns.
+/// Replaces what `text` says of turns. Whoever has one after that is not the founder's partner.
 pub(super) fn write(text: &mut Map<String, Value>, turns: &[Turn]) {
+    text.shift_remove(pairing::KEY);
     text.insert(FIRST.to_owned(), turns.first().map(|turn| turn.node.as_str()).into());
     let expected = turns.iter().filter_map(|turn| Some((turn.node.clone(), turn.expects?.into())));
     let expected: Map<String, Value> = expected.collect();
@@ -91,7 +92,7 @@ impl Secrets {
         let mut next = self.clone();
         write(&mut next.text, &turns);
         if let Some(record) = &mut next.record {
-            record.joining = turns;
+            (record.joining, record.is_pairing) = (turns, false);
         }
         next
     }

@@ -6,11 +6,10 @@ use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::disk::Disk;
 use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
-
-use crate::cluster::growth::numbers;
 
 /// A stream with one copy, and a publisher into it.
 fn publish(node: &Node) -> Publisher {

@@ -5,6 +5,7 @@ pub(crate) mod chaos;
 mod copied;
 mod disks;
 mod faults;
+mod founding;
 pub(crate) mod growth;
 mod leave;
 mod lost_store;

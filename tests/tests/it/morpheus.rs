@@ -170,10 +170,10 @@ fn two_forests_of_three_side_by_side() {
 #[test]
 fn a_laptop_killed_in_the_middle_finishes_when_asked_again() {
     let laptop = Laptop::new();
-    laptop.interrupted(&["plant", "local", "medium", "--name", "grove"], Duration::from_secs(3));
+    laptop.interrupted(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
     // Sooner than any node can join.
-    laptop.interrupted(&["grow", "grove", "--nodes", "2"], Duration::from_secs(1));
+    laptop.interrupted(&["grow", "grove", "--nodes", "2"], Duration::from_millis(300));
     let grown = names("grove", 1..=5);
     assert_eq!(laptop.members("grove"), grown);
     laptop.interrupted(&["grow", "grove", "--repair"], Duration::from_secs(1));

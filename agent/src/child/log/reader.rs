@@ -97,7 +97,9 @@ fn work(inbox: &mpsc::Receiver<Task>) {
             }
         }
         let now = Instant::now();
-        logs.values_mut().filter(|log| log.due <= now).for_each(Followed::look);
+        // Waking costs more than looking: quiet logs go along with any other.
+        let is_due = |log: &&mut Followed| log.due <= now || log.heard + QUIET <= now;
+        logs.values_mut().filter(is_due).for_each(Followed::look);
     }
 }
 

@@ -16,7 +16,7 @@
 //! Where another program is to come, or the end was on purpose, it leads to `Starting` without a wait.
 //!
 //! It promises: at most one process (a spawn is asked for only when none lives and none is asked for already);
-//! a wait between `backoff_first` and `backoff_max`; a wanted stop ends in `Stopped` once the killed process is
+//! a wait between `backoff_first` and `backoff_max`, but for a moment alone after long health; a wanted stop ends in `Stopped` once the killed process is
 //! reported gone.
 
 #[cfg(test)]
@@ -195,8 +195,7 @@ impl State {
                 self.pursue(now.at)
             }
             (Event::Exited, Phase::Running { .. }) => {
-                self.note_exit(now.at, limits);
-                self.back_off(now, limits);
+                self.died(now, limits);
                 self.pursue(now.at)
             }
             (Event::MadeWay { .. }, Phase::Running { .. }) => {
@@ -287,6 +286,20 @@ impl State {
         self.phase = Phase::Running { since: at };
     }
 
+    /// One that has long been healthy met with an accident, most likely: each moment of waiting is one without its streams.
+    fn died(&mut self, now: Now, limits: &Limits) {
+        let was_proven = self.is_proven(now.at, limits);
+        self.note_exit(now.at, limits);
+        self.back_off(now, limits);
+        if was_proven {
+            self.phase = Phase::Backoff { until: now.at + limits.backoff_proven() };
+        }
+    }
+
+    fn is_proven(&self, at: Duration, limits: &Limits) -> bool {
+        self.healthy_since.is_some_and(|since| at >= since + limits.healthy_reset)
+    }
+
     fn note_exit(&mut self, at: Duration, limits: &Limits) {
         self.healthy_since = None;
         self.exits.push_back(at);
@@ -302,8 +315,7 @@ impl State {
 
     /// Long health wipes out the past.
     fn forgive(&mut self, at: Duration, limits: &Limits) {
-        let long = |since| at >= since + limits.healthy_reset;
-        if self.healthy_since.is_some_and(long) {
+        if self.is_proven(at, limits) {
             self.attempt = 0;
             self.exits.clear();
             self.crash_loop = false;

@@ -61,6 +61,7 @@ impl World {
 
     fn feed(&mut self, event: Event, jitter: f64) {
         let before = self.state.phase;
+        let was_proven = self.state.is_proven(self.at, &self.limits);
         let state = std::mem::take(&mut self.state);
         let now = Now { at: self.at, jitter };
         let (state, actions) = step(state, event, now, &self.limits);
@@ -68,7 +69,7 @@ impl World {
         for action in actions {
             self.act(action);
         }
-        self.check_backoff(before);
+        self.check_backoff(before, was_proven);
         assert_eq!(self.asked, self.state.phase == Phase::Starting);
         let lives = matches!(self.state.phase, Phase::Running { .. } | Phase::Stopping { .. });
         assert_eq!(self.alive, lives);
@@ -92,12 +93,13 @@ impl World {
         }
     }
 
-    fn check_backoff(&self, before: Phase) {
+    fn check_backoff(&self, before: Phase, was_proven: bool) {
         if let Phase::Backoff { until } = self.state.phase
             && before != self.state.phase
         {
             let wait = until - self.at;
-            assert!(wait >= self.limits.backoff_first && wait <= self.limits.backoff_max);
+            let least = if was_proven { self.limits.backoff_proven() } else { self.limits.backoff_first };
+            assert!(wait >= least && wait <= self.limits.backoff_max);
             let slow = wait >= self.limits.backoff_max / 2;
             assert!(slow || !self.state.crash_loop, "a crash loop was tried on fast");
         }
@@ -261,6 +263,16 @@ fn waits_double_and_long_health_resets_them() {
     world.at += secs(60);
     world.happen(Happening::Nothing, 0.5);
     assert_eq!(world.state.attempt, 0);
+
+    // It is back in a moment, once.
+    for wait in [Duration::from_millis(50), secs(2)] {
+        world.happen(Happening::Dies, 0.5);
+        world.at += wait;
+        assert_eq!(world.state.phase, Phase::Backoff { until: world.at });
+        world.happen(Happening::Nothing, 0.5);
+        world.happen(Happening::SpawnWorks, 0.5);
+        world.happen(Happening::Healthy, 0.5);
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ const CONNECT: Duration = Duration::from_secs(2);
 const ORDER: Duration = Duration::from_secs(5);
 /// An act goes on so long, and is then looked at again.
 const ACT: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(400);
+const PAUSE: Duration = Duration::from_millis(100);
 /// So long a stream is to have looked as it does, and nothing to have been asked for it: an old server that is asked
 /// for the next before the first is done with everywhere may leave a group without a leader (measured on 2.9.10:
 /// lowered, and given up 0.4 s later), or with the one that was to go (moved, and unpinned 0.2 s after that).
@@ -114,7 +114,7 @@ impl Mover {
         self.rest = None;
         let api = Api::connect(settings.listen.client, CONNECT).await.map_err(|err| fault(&err))?;
         let until = Instant::now() + ACT;
-        let mut settled_before = false;
+        let mut settled_since = None;
         loop {
             let listed = api.list().await.map_err(|err| fault(&err))?;
             if stay.is_empty() {
@@ -135,14 +135,11 @@ impl Mover {
             if !lost.is_empty() && (!intent.force || lost.len() >= open.len() + listed.missing.len()) {
                 return Ok(Moved::Lost(lost));
             }
-            // A stream that was made just before the tag went may not have been listed yet.
-            if open.is_empty() && listed.missing.is_empty() {
-                if settled_before {
-                    return Ok(Moved::All);
-                }
-                settled_before = true;
-            } else {
-                settled_before = false;
+            // A stream that was made just before the tag went may not have been listed yet, and one that was moved may come back.
+            let is_settled = open.is_empty() && listed.missing.is_empty();
+            settled_since = is_settled.then(|| settled_since.unwrap_or_else(Instant::now));
+            if settled_since.is_some_and(|since| since.elapsed() >= self.rest.unwrap_or(REST) / 2) {
+                return Ok(Moved::All);
             }
             if Instant::now() >= until {
                 let names: Vec<_> = open.into_iter().chain(listed.missing).collect();

@@ -43,6 +43,9 @@ struct Forest {
     leader: Option<String>,
     groups: u32,
     founders: BTreeSet<String>,
+    /// The laptop has said that three or more come, whether they do or not.
+    together: bool,
+    overdue: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -53,10 +56,12 @@ enum Fault {
     Host(usize),
     ShareAway(bool),
     Rebuild(usize),
+    /// The founder has waited long enough.
+    Overdue,
 }
 
 impl Forest {
-    fn new(count: usize) -> Self {
+    fn new(count: usize, together: bool) -> Self {
         let nodes = (1..=count).map(|n| (format!("n{n}"), Node::default())).collect();
         Self {
             nodes,
@@ -66,6 +71,8 @@ impl Forest {
             leader: None,
             groups: 0,
             founders: BTreeSet::new(),
+            together,
+            overdue: false,
         }
     }
 
@@ -128,6 +135,9 @@ impl Forest {
                     node.marker = Some(Marker { founding: format!("f-{id}"), phase: Phase::Founding });
                     let founding = format!("f-{id}");
                     *secrets = secrets.found(&id.parse().unwrap(), &founding, Timestamp::UNIX_EPOCH).unwrap();
+                    if self.together {
+                        *secrets = secrets.seeking_partner().unwrap();
+                    }
                     self.founders.insert(id.to_owned());
                 }
                 SecretsDue::PutBack => *secrets = node.kept.clone().unwrap().0,
@@ -155,8 +165,11 @@ impl Forest {
             node.engine.runs = false;
         }
         if let EnginePlan::TakeTurn(stale) = &plan.engine {
-            let expects = Some(expected(entries.len()));
+            let expects = expected(entries.len(), !node.engine.begun);
             self.change(|secrets| secrets.take_turn(&id.parse().unwrap(), expects, stale));
+        }
+        if plan.engine == EnginePlan::Pair {
+            self.change(|secrets| secrets.pair_with(&id.parse().unwrap()));
         }
         if plan.ends_turn {
             self.change(|secrets| secrets.end_turn(&id.parse().unwrap()));
@@ -212,6 +225,7 @@ impl Forest {
             },
             member_reports_leader: leads && elsewhere,
             stale: &stale,
+            overdue: self.overdue,
             own_reports_leader: leads && joined,
             group: group.as_ref().filter(|_| joined),
         })
@@ -225,6 +239,10 @@ impl Forest {
                 let server = node.witnesses.entry(duty.name.clone()).or_default();
                 server.out &= server.runs;
                 (server.runs, server.begun) = (true, true);
+            }
+            WitnessPlan::FallBack(partner) => {
+                self.overdue |= partner.is_some();
+                self.change(|secrets| secrets.fall_back(&id.parse().unwrap(), partner.as_deref()));
             }
             WitnessPlan::Take => self.change(|secrets| secrets.take_witness(&id.parse().unwrap())),
             WitnessPlan::RemoveGhost(name) => {
@@ -263,6 +281,7 @@ impl Forest {
         let id = |n: &usize| format!("n{}", n % count + 1);
         match fault {
             Fault::ShareAway(away) => self.away = *away,
+            Fault::Overdue => self.overdue = true,
             Fault::Agent(n) => self.nodes.get_mut(&id(n)).unwrap().agent = false,
             Fault::Engine(n) => self.nodes.get_mut(&id(n)).unwrap().engine.runs = false,
             Fault::Witness(n) => {
@@ -300,20 +319,22 @@ fn faults() -> impl Strategy<Value = Fault> {
         any::<usize>().prop_map(Fault::Host),
         any::<bool>().prop_map(Fault::ShareAway),
         any::<usize>().prop_map(Fault::Rebuild),
+        Just(Fault::Overdue),
     ]
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(800))]
 
     /// Whatever happens on the way: one founder, one group; and once all is left in peace, every node is in it,
     /// with a witness exactly where fewer than three are there.
     #[test]
     fn a_forest_converges_to_one_group(
         count in 1usize..6,
+        together in any::<bool>(),
         turns in proptest::collection::vec((any::<u8>(), proptest::option::weighted(0.3, faults())), 0..80),
     ) {
-        let mut forest = Forest::new(count);
+        let mut forest = Forest::new(count, together);
         for (turn, fault) in &turns {
             let id = format!("n{}", usize::from(*turn) % count + 1);
             forest.nodes.get_mut(&id).unwrap().agent = true;
@@ -329,6 +350,7 @@ proptest! {
             prop_assert!(forest.groups <= 1 && forest.founders.len() <= 1);
         }
         forest.away = false;
+        forest.overdue |= count < ENOUGH;
         for _ in 0..16 {
             for id in forest.nodes.keys().cloned().collect::<Vec<_>>() {
                 forest.nodes.get_mut(&id).unwrap().agent = true;
@@ -346,5 +368,10 @@ proptest! {
         prop_assert!(forest.leader.is_some());
         let stray = forest.nodes.values().flat_map(|node| node.witnesses.keys()).any(|name| !due.contains(name));
         prop_assert!(!stray, "a witness is left over");
+        let secrets = &forest.share.as_ref().unwrap().0;
+        prop_assert!(!secrets.record().unwrap().is_pairing, "the founding is not over");
+        if together && !forest.overdue {
+            prop_assert_eq!(secrets.witnesses(["n1"]).count(), 0, "there was a witness without need");
+        }
     }
 }

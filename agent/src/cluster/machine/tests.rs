@@ -51,6 +51,7 @@ impl World {
             witness: self.witness,
             member_reports_leader: self.member_reports_leader,
             stale: &stale,
+            overdue: false,
             own_reports_leader: self.own_reports_leader,
             group: self.group.as_ref(),
         })
@@ -162,7 +163,7 @@ fn a_founder_rebuilt_empty_waits_and_then_joins() {
 #[test]
 fn several_join_at_once_and_expect_more_than_they_are() {
     let mut joins = World { marker: None, member_reports_leader: true, nodes: names(3), ..World::founder() };
-    let turn = Turn { node: "n2".to_owned(), expects: Some(expected(2)) };
+    let turn = Turn { node: "n2".to_owned(), expects: expected(2, true) };
     joins.record.as_mut().unwrap().joining = vec![turn];
     assert_eq!(joins.decide().engine, EnginePlan::TakeTurn(Vec::new()));
     joins.record.as_mut().unwrap().joining.push(Turn { node: "n1".to_owned(), expects: Some(14) });

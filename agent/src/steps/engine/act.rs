@@ -10,6 +10,7 @@ use super::decide::{Asked, FILE_CLOCK, Next};
 use super::wanted::{Run, Wanted};
 use crate::child::Want;
 use crate::cluster::door::Door;
+use crate::cluster::first_vote::until_listens;
 use crate::cluster::marker::MarkerFile;
 use crate::cluster::reload::reload;
 use crate::engine::behind::BehindFile;
@@ -54,9 +55,15 @@ impl EngineStep {
             }
             Wanted::Turn(stale, expects) => {
                 let node = self.settings.node.clone();
-                let take = move |secrets: &Secrets| secrets.take_turn(&node, Some(expects), &stale);
+                let take = move |secrets: &Secrets| secrets.take_turn(&node, expects, &stale);
                 let who = if self.turn(&seen, take).await? { "this node's" } else { "another's" };
                 Ok(format!("it is {who} turn to join the group"))
+            }
+            Wanted::Pair => {
+                let node = self.settings.node.clone();
+                let is_partner = self.turn(&seen, move |secrets| secrets.pair_with(&node)).await?;
+                let who = if is_partner { "this node" } else { "another server" };
+                Ok(format!("{who} makes the group with the founder"))
             }
             Wanted::Alone(planned, fault) => self.start_alone(*planned, &fault).await,
             Wanted::Run(run) => {
@@ -103,6 +110,9 @@ impl EngineStep {
         if seen.engine.pid.is_none() {
             // So that its start is certainly later than the file, and it need not be told to read that again.
             tokio::time::sleep(FILE_CLOCK.unsigned_abs()).await;
+            if let Some(founder) = run.after {
+                until_listens(founder).await;
+            }
         }
         self.memory().asks(Asked::Run(Box::new(planned.clone())));
         self.want(Want::Run(planned.command.clone()));

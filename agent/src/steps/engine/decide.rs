@@ -221,7 +221,9 @@ pub(super) fn decide(
             due(Reason::EngineStarting, "NimsForest is to be started for the first time")
         }
         Wanted::Alone(_, fault) => Verdict::Waits(fault.clone()),
-        Wanted::Turn(..) => due(Reason::WaitsForFounder, "the engine joins as soon as it is its turn"),
+        Wanted::Turn(..) | Wanted::Pair => {
+            due(Reason::WaitsForFounder, "the engine joins as soon as it is its turn")
+        }
         Wanted::Run(run) => decide_run(inputs, run, memory, &mut notes),
     };
     (verdict, notes)

@@ -26,7 +26,7 @@ const ROUTELESS_LOOKS: u32 = 3;
 impl EngineStep {
     /// What should be with it. A group that would never have a leader is not founded.
     pub(super) fn wanted(&self, seen: &Seen) -> Result<Wanted, Fault> {
-        let record = seen.secrets.as_ref().and_then(|read| read.secrets.record());
+        let record = seen.record();
         let accepted = record.is_some_and(|record| record.progress().stage == Stage::Accepted);
         let renewed = self.memory().is_renewed(seen.engine.pid.filter(|_| accepted), all_stand(seen));
         let program = self.program(seen);
@@ -107,5 +107,5 @@ impl EngineStep {
 
 /// Has the engine a route to every node that it could have one to?
 fn all_stand(seen: &Seen) -> bool {
-    seen.routeless_looks < ROUTELESS_LOOKS
+    seen.routeless.is_none_or(|(looks, _)| looks < ROUTELESS_LOOKS)
 }

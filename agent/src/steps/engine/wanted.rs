@@ -24,8 +24,10 @@ pub(super) enum Wanted {
     Run(Box<Run>),
     /// NimsForest starts on an empty store, this once: for this reason no server could make its store ready later.
     Alone(Box<Planned>, Fault),
-    /// It joins once it is its turn, which those lose who are named; it will expect so many voters.
-    Turn(Vec<String>, usize),
+    /// It joins once it is its turn, which those lose who are named; it will expect so many voters, or be alone.
+    Turn(Vec<String>, Option<usize>),
+    /// It founds the group once this node is the founder's partner.
+    Pair,
     /// It is not started, for this reason; one that runs is left alone.
     Hold(Fault),
     /// It does not run, for this reason; one that runs is stopped.
@@ -58,6 +60,8 @@ pub(super) struct Run {
     pub(super) ends_turn: bool,
     /// It founds a group.
     pub(super) founds: bool,
+    /// It starts after the server that takes routes there.
+    pub(super) after: Option<SocketAddr>,
 }
 
 impl Run {
@@ -119,7 +123,8 @@ pub(super) fn wanted(
         let Some(limits) = limits(settings, seen)? else { return Ok(unknown()) };
         let planned = server_plan(settings, server, limits, true, None);
         let application = Some(plan(nimsforest::Lone::Standalone)?);
-        let run = Run { planned, application, limits, note: None, ends_turn: false, founds: false };
+        let run =
+            Run { planned, application, limits, note: None, ends_turn: false, founds: false, after: None };
         return Ok(Wanted::Run(Box::new(run)));
     }
     match (&situation.plan.engine, &situation.record) {
@@ -129,7 +134,10 @@ pub(super) fn wanted(
             Ok(Wanted::Hold(Wait::Standalone.fault().advise(advice)))
         }
         (EnginePlan::Wait(wait), _) => Ok(Wanted::Hold(wait.fault())),
-        (EnginePlan::TakeTurn(stale), _) => Ok(Wanted::Turn(stale.clone(), expected(situation.nodes.len()))),
+        (EnginePlan::TakeTurn(stale), _) => {
+            Ok(Wanted::Turn(stale.clone(), expected(situation.nodes.len(), situation.is_new())))
+        }
+        (EnginePlan::Pair, _) => Ok(Wanted::Pair),
         (EnginePlan::Yield(node), _) => Ok(Wanted::Stop(format!(
             "it is {node}'s turn to join the group, and this one has not joined yet"
         ))),
@@ -145,7 +153,7 @@ pub(super) fn wanted(
             let planned = if is_engine { given(planned)? } else { planned };
             let application = seen.is_active(settings).then(|| plan(nimsforest::Lone::Listen)).transpose()?;
             let (ends_turn, founds) = (situation.plan.ends_turn, situation.founds());
-            let run = Run { planned, application, limits, note, ends_turn, founds };
+            let run = Run { planned, application, limits, note, ends_turn, founds, after: situation.founder };
             Ok(Wanted::Run(Box::new(run)))
         }
     }
@@ -168,7 +176,7 @@ fn limits(settings: &Settings, seen: &Seen) -> Result<Option<Limits>, Fault> {
 
 /// Since when this node leaves, where nothing is left on it that has to be kept.
 fn retired(settings: &Settings, seen: &Seen) -> Option<String> {
-    let leaving = seen.secrets.as_ref()?.secrets.record()?.leaving.as_ref()?;
+    let leaving = seen.record()?.leaving.as_ref()?;
     let due = leaving.node == settings.node.as_str() && leaving.stage >= Stage::Stopping;
     due.then(|| leaving.since.clone())
 }

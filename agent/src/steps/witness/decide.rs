@@ -49,6 +49,8 @@ pub(super) enum Deed {
     ClearStrays(String),
     /// This node takes the duty.
     Take,
+    /// The same in place of this partner, or of none.
+    FallBack(Option<String>),
     /// It is recorded that this one may be taken out.
     Retire(String),
     /// The meta leader is told so of this one.
@@ -79,6 +81,9 @@ pub(super) fn decide(plan: &WitnessPlan, found: &Found) -> Verdict<Deed> {
             due(message, Deed::Order(Order::Remove, name.clone()))
         }
         WitnessPlan::Take => due("the forest is small again and has no witness".to_owned(), Deed::Take),
+        WitnessPlan::FallBack(partner) => {
+            due("no partner has come to found the group with".to_owned(), Deed::FallBack(partner.clone()))
+        }
         WitnessPlan::Retire(duty) => gone(duty, Deed::Retire(duty.name.clone())),
         WitnessPlan::StepDown(duty) => gone(duty, Deed::Order(Order::StepDown, duty.name.clone())),
         // A stream that lies there alone would be lost with it.

@@ -87,6 +87,8 @@ pub fn plant<P: Programs>(
             record.entry(key).or_insert_with(|| text.into());
         }
         record.entry("created_at").or_insert_with(|| rfc3339(worker.now).into());
+        // Where enough come together, they need no witness to begin with.
+        record.entry("founders").or_insert_with(|| plan.members.iter().map(NodeId::as_str).collect());
         plan.write(record);
     });
     let nodes = plan.members.clone();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_nats::jetstream::stream;
 use forest_agent::testing::jetstream::version::is_before_2_10;
 use forest_tests::client::{Client, Publisher, make};
+use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
 use forest_tests::{bounded, nats, process, wait};
 use rand::rngs::StdRng;
@@ -16,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use super::Forest;
-use super::growth::{config, numbers, raise};
+use super::growth::{config, raise};
 
 /// Plays `short` rounds, or `long` where that is asked for; versions of the server take turns.
 pub(crate) fn rounds(what: &str, counts: (u64, u64), round: impl FnMut(u64, &Path) -> String) {

@@ -4,11 +4,11 @@ use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::disk::Disk;
 use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
 use forest_tests::wait::until;
 use forest_tests::{http, nats};
 
 use super::Forest;
-use super::growth::numbers;
 
 #[test]
 fn one_engine_after_the_other_is_started_anew_once_there_is_room() {

@@ -7,13 +7,13 @@ use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::hangfs::HangFs;
 use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
 use forest_tests::wait::{until, until_value};
 use forest_tests::{nats, process};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::growth::numbers;
 use super::{Forest, until_went_on};
 
 #[test]

@@ -1,6 +1,6 @@
 //! Growing: nothing is restarted, and nothing is lost.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::jetstream::context::CreateStreamErrorKind;
 use async_nats::jetstream::{consumer, stream};
@@ -9,9 +9,9 @@ use forest_agent::testing::jetstream::sys;
 use forest_core::secrets::Credentials;
 use forest_tests::client::{Client, Publisher, Reader, make};
 use forest_tests::nats;
-use forest_tests::wait::{PATIENCE, until};
+use forest_tests::stored::numbers;
+use forest_tests::wait::until;
 use futures::StreamExt;
-use tokio::time::sleep;
 
 use super::{Forest, until_went_on};
 use crate::versions::newest_and_oldest;
@@ -119,47 +119,6 @@ pub(super) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::Ran
         assert_eq!(message.payload, number.to_string().as_bytes());
         message.double_ack().await.unwrap();
     }
-}
-
-/// Every number that the stream holds. A leader may just be replaced: what cannot be read is read again.
-pub(crate) async fn numbers(
-    js: &async_nats::jetstream::Context,
-    name: &str,
-) -> std::collections::HashSet<u64> {
-    let begun = Instant::now();
-    loop {
-        match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
-            Ok(Ok(numbers)) => return numbers,
-            failed if begun.elapsed() < PATIENCE => drop(failed),
-            failed => panic!("{name} cannot be read: {failed:?}\n{:#?}", state_of(js, name).await),
-        }
-        sleep(Duration::from_millis(200)).await;
-    }
-}
-
-/// What the stream's leader says of it and of its consumers.
-async fn state_of(
-    js: &async_nats::jetstream::Context,
-    name: &str,
-) -> Result<(stream::Info, Vec<consumer::Info>), async_nats::Error> {
-    let stream = js.get_stream(name).await?;
-    let consumers = stream.consumers().filter_map(|info| async { info.ok() }).collect().await;
-    Ok((stream.cached_info().clone(), consumers))
-}
-
-async fn read_all(
-    js: &async_nats::jetstream::Context,
-    name: &str,
-) -> Result<std::collections::HashSet<u64>, async_nats::Error> {
-    let stream = js.get_stream(name).await?;
-    let count = usize::try_from(stream.cached_info().state.messages)?;
-    let consumer = stream.create_consumer(consumer::pull::OrderedConfig::default()).await?;
-    let mut messages = consumer.messages().await?.take(count);
-    let mut numbers = std::collections::HashSet::new();
-    while let Some(message) = messages.next().await {
-        numbers.insert(std::str::from_utf8(&message?.payload)?.parse()?);
-    }
-    Ok(numbers)
 }
 
 #[test]

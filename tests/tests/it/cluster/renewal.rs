@@ -8,12 +8,12 @@ use std::time::Duration;
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
 use forest_tests::wait::{rounds, until, until_value};
 use forest_tests::{http, nats, process};
 use rustix::process::Signal;
 
 use super::Forest;
-use super::growth::numbers;
 
 /// Longer than an acknowledgement takes on any machine. That nobody is cut off the routes show.
 const PATIENCE: Duration = Duration::from_secs(60);

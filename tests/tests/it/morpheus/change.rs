@@ -11,6 +11,7 @@ use async_nats::jetstream::stream;
 use forest_agent::testing::jetstream::version::is_before_2_10;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::process::signal;
+use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until, until_value};
 use forest_tests::{http, nats, schema};
 use rand::rngs::StdRng;
@@ -20,7 +21,6 @@ use serde_json::Value;
 
 use super::{Laptop, names};
 use crate::cluster::chaos::{rounds, rounds_with};
-use crate::cluster::growth::numbers;
 use crate::versions::{MESSAGES, compressed, messages, newest_and_oldest};
 
 impl Laptop {
@@ -84,7 +84,7 @@ fn a_forest_shrinks_without_a_loss_and_after_a_kill_in_the_middle() {
     let (code, told) = laptop.run(&["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3"]);
     assert_eq!((code, &told["error"]["reason"]), (Some(1), &"leave_last_node".into()), "{told:#}");
     let publisher = Publisher::start(clients, "orders.new");
-    let told = laptop.interrupted(&["shrink", "grove", "grove-node-1"], Duration::from_secs(6));
+    let told = laptop.interrupted(&["shrink", "grove", "grove-node-1"], Duration::from_secs(3));
     assert_eq!(told["nodes"][0]["status"], "removed", "{told:#}");
     laptop.well("grove", 2);
     let published = publisher.stop();

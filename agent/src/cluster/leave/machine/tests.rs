@@ -192,6 +192,7 @@ impl Forest {
         let group = self.group();
         let marker = Marker { founding: record.founding.clone(), phase: Phase::Member };
         let plan = machine::decide(&machine::Inputs {
+            overdue: false,
             me,
             nodes: &self.nodes,
             record: Some(record),
@@ -218,6 +219,7 @@ impl Forest {
                 }
             }
             WitnessPlan::Run(duty) => self.start(&duty.name),
+            WitnessPlan::FallBack(_) => unreachable!("the group is founded"),
             WitnessPlan::Take => self.change(self.secrets.take_witness(&id)),
             WitnessPlan::RemoveGhost(name) => self.remove(&name),
             WitnessPlan::Retire(duty) => self.change(self.secrets.retire_witness(&duty.name)),

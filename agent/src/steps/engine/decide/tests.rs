@@ -219,6 +219,7 @@ fn wanted(planned: &Planned) -> Wanted {
         note: None,
         ends_turn: false,
         founds: false,
+        after: None,
     }))
 }
 

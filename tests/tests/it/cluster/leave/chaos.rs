@@ -7,13 +7,14 @@ use std::time::Duration;
 use forest_tests::bounded::Started;
 use forest_tests::client::{Client, Publisher, make, put};
 use forest_tests::nats;
+use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::super::Forest;
 use super::super::chaos::{Victim, kill, rounds_with};
-use super::super::growth::{config, numbers};
+use super::super::growth::config;
 
 /// With the newest server: one of 2.9 may move the only copy of a stream to and fro for ever (1 of 29 rounds).
 #[test]

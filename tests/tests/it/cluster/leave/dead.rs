@@ -5,9 +5,10 @@ use std::time::Instant;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, make};
+use forest_tests::stored::numbers;
 
 use super::super::Forest;
-use super::super::growth::{config, numbers};
+use super::super::growth::config;
 
 const MESSAGES: u64 = 500;
 

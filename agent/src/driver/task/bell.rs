@@ -1,0 +1,50 @@
+//! Rings when a file is put into state_dir, where commands leave word for the agent. A hint alone: without it the next beat
+//! finds the same, a second later at most.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+pub(super) struct Bell(Option<AsyncFd<OwnedFd>>);
+
+impl Bell {
+    /// One that cannot be hung, for the user has too many of them, never rings.
+    #[expect(deprecated, reason = "its successor is unsafe; an OwnedFd keeps what that one asks for")]
+    pub(super) fn at(dir: &Path) -> Self {
+        let hang = || -> io::Result<_> {
+            let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+            inotify::add_watch(&watcher, dir, WatchFlags::MOVED_TO)?;
+            AsyncFd::with_interest(watcher, Interest::READABLE)
+        };
+        Self(hang().inspect_err(|err| tracing::debug!(dir = %dir.display(), %err, "not watched")).ok())
+    }
+
+    /// `None`: it never will. Cancel safe.
+    pub(super) async fn rings(&self) -> Option<()> {
+        let read = |watcher: &OwnedFd| Ok(rustix::io::read(watcher, &mut [0; 4096])?);
+        self.0.as_ref()?.async_io(Interest::READABLE, read).await.ok().map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn it_rings_once_for_what_is_put_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let bell = Bell::at(dir.path());
+        crate::files::put(&dir.path().join("leave.json"), b"{}", 0o600).unwrap();
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), bell.rings()).await, Ok(Some(())));
+        assert_eq!(bell.rings().now_or_never(), None);
+        assert_eq!(Bell::at(&dir.path().join("none")).rings().await, None);
+    }
+}

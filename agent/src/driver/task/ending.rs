@@ -1,0 +1,94 @@
+//! How the driver ends: with its children, or for a newer agent that takes them over.
+
+use std::time::Instant;
+
+use super::{BEAT, Done, Driver, Ending, Supervisors};
+use crate::driver::findings::Sources;
+use crate::driver::publish::STOPPING;
+use crate::node::NO_RELOAD;
+use crate::signals::Request;
+
+impl Driver {
+    /// In the background: the newer agent may take its time, and a stop comes first.
+    pub(super) fn check_reload(&mut self) {
+        let check = (self.reload_allowed)();
+        self.jobs.push(Box::pin(async move { Done::ReloadChecked(check.await) }));
+    }
+
+    pub(super) fn reload_checked(&mut self, allowed: Result<(), String>) -> Option<Ending> {
+        while let Ok(request) = self.requests.try_recv() {
+            if request == Request::Stop {
+                return Some(Ending::Stop);
+            }
+        }
+        match allowed {
+            Ok(()) => Some(Ending::Reload),
+            Err(why) => {
+                let refusal = format!("{NO_RELOAD}: {why}; this agent goes on as it was");
+                // `systemctl reload` has long ended well.
+                self.publisher.event("reload", &refusal);
+                tracing::error!("{refusal}");
+                None
+            }
+        }
+    }
+
+    /// Ends the children or lets go of them, and goes on saying how they are until that is done.
+    pub(super) async fn end(mut self, ending: Ending) -> Ending {
+        let (step, message) = match ending {
+            Ending::Stop => {
+                self.systemd.stopping();
+                (STOPPING, "the agent stops, and its children")
+            }
+            Ending::Reload => {
+                self.systemd.reloading();
+                ("reload", "a newer agent takes over; the children go on")
+            }
+        };
+        self.publisher.event(step, message);
+        let done = end_children(ending, self.children);
+        tokio::pin!(done);
+        let mut beats = tokio::time::interval(BEAT);
+        loop {
+            let (engine, witness) = (self.engine.borrow_and_update().clone(), self.witness.borrow().clone());
+            let sources = Sources {
+                settings: &self.settings,
+                machine: &self.machine,
+                seen: &self.seen,
+                engine: &engine,
+                witness: &witness,
+                diagnosis: None,
+                complaint: None,
+                observation: self.observation.as_ref(),
+                now: Instant::now(),
+            };
+            self.publisher.publish(&sources, (ending == Ending::Stop).then_some(STOPPING));
+            tokio::select! {
+                () = &mut done => return ending,
+                _ = beats.tick() => self.systemd.alive(),
+                Ok(()) = self.engine.changed() => {}
+            }
+        }
+    }
+}
+
+async fn end_children(ending: Ending, children: Supervisors) {
+    let Supervisors { engine, witness, companion, front } = children;
+    match ending {
+        Ending::Reload => {
+            tokio::join!(engine.detach(), witness.detach(), companion.detach(), front.detach());
+        }
+        Ending::Stop => {
+            let (engine, witness, companion, front) =
+                tokio::join!(engine.shutdown(), witness.shutdown(), companion.shutdown(), front.shutdown());
+            for (name, ended) in
+                [("engine", engine), ("witness", witness), ("companion", companion), ("front", front)]
+            {
+                match ended {
+                    Ok(()) => tracing::info!("the {name} is stopped"),
+                    Err(fault) => tracing::error!(reason = fault.reason.code(), "the {name}: {fault}"),
+                }
+            }
+        }
+    }
+}

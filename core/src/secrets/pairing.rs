@@ -1,0 +1,109 @@
+//! A forest that is planted with three nodes or more needs no witness: a second node, the founder's partner, has the
+//! other vote of the first election.
+//!
+//! ```text
+//!   seeks a partner ── pair_with ──► the partner's turn ── end_turn ──► founded
+//!          └─────────── fall_back ─────────┴──► founder and witness, as in a small forest
+//! ```
+//!
+//! Each step is taken under the lease: there is one second vote at a time, and so one group. The partner's turn is one that
+//! nobody may go beside, which earlier agents know too.
+
+use serde_json::{Map, Value};
+
+use super::{Record, Secrets, Turn, turns};
+use crate::id::NodeId;
+
+/// `true`, then the partner's name, until the pair has had a leader or the founder has taken a witness.
+pub(super) const KEY: &str = "pairing";
+
+/// Is the group still to be made so? An earlier agent that ends the partner's turn leaves the key behind.
+pub(super) fn read(text: &Map<String, Value>, turns: &[Turn]) -> bool {
+    text.get(KEY) == Some(&turns.first().map_or(true.into(), |turn| turn.node.as_str().into()))
+}
+
+impl Record {
+    /// The node that makes the group with the founder, for as long as it is at that.
+    #[must_use]
+    pub fn partner(&self) -> Option<&str> {
+        self.joining.first().filter(|_| self.is_pairing).map(|turn| turn.node.as_str())
+    }
+
+    /// Has the founder neither a partner nor a witness yet?
+    #[must_use]
+    pub fn seeks_partner(&self) -> bool {
+        self.is_pairing && self.joining.is_empty()
+    }
+}
+
+impl Secrets {
+    /// What [`Self::found`] gave, with a partner sought in place of the first witness.
+    #[must_use]
+    pub fn seeking_partner(&self) -> Option<Self> {
+        let mut text = self.text.clone();
+        text.insert("witness".to_owned(), Value::Null);
+        text.insert("witness_epoch".to_owned(), 0.into());
+        text.insert(KEY.to_owned(), true.into());
+        Self::of(text).ok()
+    }
+
+    /// `node` is the founder's partner; `None` where none is sought any more, or it is the founder.
+    #[must_use]
+    pub fn pair_with(&self, node: &NodeId) -> Option<Self> {
+        self.record().filter(|record| record.seeks_partner() && record.founder != node.as_str())?;
+        let mut text = self.take_turn(node, None, &[])?.text;
+        text.insert(KEY.to_owned(), node.as_str().into());
+        Self::of(text).ok()
+    }
+
+    /// The `founder` takes a witness in place of this `partner`, or of none; `None` where it has another by now, or has founded.
+    #[must_use]
+    pub fn fall_back(&self, founder: &NodeId, partner: Option<&str>) -> Option<Self> {
+        self.record().filter(|record| record.is_pairing && record.partner() == partner)?;
+        let mut text = self.text.clone();
+        turns::write(&mut text, &[]);
+        Self::of(text).ok()?.take_witness(founder)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::registry::Document as _;
+
+    fn node(number: u8) -> NodeId {
+        format!("n{number}").parse().unwrap()
+    }
+
+    fn seeking() -> Secrets {
+        Secrets::empty().found(&node(1), "f", Timestamp::UNIX_EPOCH).unwrap().seeking_partner().unwrap()
+    }
+
+    #[test]
+    fn the_second_vote_is_given_once() {
+        assert_eq!(seeking().pair_with(&node(1)), None);
+        let paired = seeking().pair_with(&node(2)).unwrap();
+        assert_eq!(paired.record().unwrap().partner(), Some("n2"));
+        assert_eq!(paired.pair_with(&node(3)), None);
+        assert_eq!(paired.take_turn(&node(3), Some(14), &[]), None);
+        assert_eq!(paired.take_witness(&node(1)), None);
+        assert_eq!(paired.fall_back(&node(1), None), None, "it came at the last moment");
+        assert_eq!(paired.fall_back(&node(1), Some("n2")).unwrap().record().unwrap().joining, []);
+
+        let witnessed = seeking().fall_back(&node(1), None).unwrap();
+        assert_eq!(witnessed.record().unwrap().witness.as_ref().unwrap().name, "w-n1-1");
+        assert_eq!(witnessed.pair_with(&node(2)), None);
+    }
+
+    #[test]
+    fn the_end_of_the_partners_turn_ends_the_founding_for_good() {
+        let founded = seeking().pair_with(&node(2)).unwrap().end_turn(&node(2)).unwrap();
+        assert_eq!(Secrets::parse(founded.render().as_bytes()).unwrap(), founded);
+        assert_eq!(founded.pair_with(&node(2)), None);
+        assert_eq!(founded.fall_back(&node(1), None), None);
+        let later = founded.take_turn(&node(2), None, &[]).unwrap();
+        assert_eq!(later.record().unwrap().partner(), None);
+    }
+}

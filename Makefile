@@ -118,9 +118,9 @@ fuzz: build-tools ## libFuzzer on every reader of what others write, five minute
 	done
 
 bench: test-tools ## figures, in a release build (BENCH=plant: that one alone; FOREST_BEFORE=DIR: beside another build's programs)
-	@tools/install.sh jq
+	@tools/install.sh bench
 	$(BUILD) --release --bin bench --bin flood
-	$(NATS) target/release/bench $(BENCH)
+	$(NATS) PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)
 
 tools: build-tools ## put the nats-servers of the tests into .tools/
 	@tools/install.sh nats

@@ -8,7 +8,7 @@
 #   tools/install.sh firewall nft, ufw, tcpdump and what else the tests of the network need; no service is started
 #   tools/install.sh ssh      sshd and ssh, for the tests; no service is started
 #   tools/install.sh apache   Apache's program and its WebDAV, for the tests
-#   tools/install.sh jq       what a registration by script takes, for `make bench`
+#   tools/install.sh bench    what `make bench` compares with: jq, .tools/bench with monit and Prometheus' node exporter
 #   tools/install.sh webdav   other WebDAV servers, for the tests; named behind it: those alone, of
 #                             lighttpd nginx rclone python dufs; none is started, dufs is compiled for minutes
 #   tools/install.sh deny     .tools/cargo-deny-0.20.2
@@ -122,6 +122,20 @@ prometheus() {
     rm -rf "$tmp"
 }
 
+# The daemons are unpacked alone: installed, they would run from the next boot on.
+bench() {
+    command -v jq >/dev/null || apt_install jq
+    mkdir -p .tools/bench
+    for program in monit prometheus-node-exporter; do
+        [ ! -x ".tools/bench/$program" ] || continue
+        fresh_lists "$program"
+        scratch
+        (cd "$tmp" && apt-get -q -o APT::Sandbox::User=root download "$program" >&2 && dpkg-deb -x ./*.deb .)
+        place "$tmp/usr/bin/$program" "bench/$program"
+        rm -rf "$tmp"
+    done
+}
+
 # What judges packages, what links them for older systems, and what lists all that a program is made of.
 packages() {
     command -v lintian >/dev/null || apt_install lintian
@@ -210,7 +224,7 @@ case ${1:-} in
     vm) vm ;;
     ssh) ssh_both ;;
     apache) apache ;;
-    jq) command -v jq >/dev/null || apt_install jq ;;
+    bench) bench ;;
     webdav) shift; webdav "$@" ;;
     deny) wheel cargo-deny.txt cargo-deny ;;
     nextest) wheel cargo-nextest.txt cargo-nextest ;;

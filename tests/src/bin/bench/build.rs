@@ -1,5 +1,6 @@
 //! The builds that are compared: this one, and the one whose two programs lie in the directory that FOREST_BEFORE names.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -52,6 +53,23 @@ impl Laptop {
         let told = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.success(), "{args:?}: {told}{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_str(&told).with_context(|| format!("{args:?} answered no JSON: {told}"))
+    }
+
+    /// The addresses of a forest's nodes, in their order.
+    pub(crate) fn addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
+        let status = self.done(&["status", forest])?;
+        let nodes = status["nodes"].as_array().context("no nodes in the status")?;
+        let ips: Option<Vec<_>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
+        ips.context("a node without an address")
+    }
+
+    /// Runs a command of a node's own agent to its end.
+    pub(crate) fn done_at(&self, forest: &str, node: &str, word: &str) -> anyhow::Result<()> {
+        let dir = self.state.path().join("morpheus/local/forests").join(forest).join(node);
+        let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
+        let output = command.args([word, "--config"]).arg(dir.join("agent.yaml")).output()?;
+        ensure!(output.status.success(), "{word} at {node}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
     }
 
     /// The pids of its agents.

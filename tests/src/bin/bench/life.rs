@@ -1,29 +1,31 @@
 //! What happens to a forest of three in its life, and how long a stream takes nothing in meanwhile.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use async_nats::jetstream::stream;
-use forest_tests::client::{Client, Publisher, make};
-use forest_tests::process::signal;
+use forest_tests::client::{Client, Publisher, existing, make};
+use forest_tests::nats;
+use forest_tests::stored::numbers;
 use forest_tests::wait::until;
-use forest_tests::{http, nats};
-use rustix::process::Signal;
 
 use crate::build::{Laptop, builds};
 use crate::row;
 
 const ROUNDS: usize = 3;
+/// So many clients that do nothing are at the server which is restarted.
+const IDLE_CLIENTS: usize = 25;
+/// Each is its own subject, and has so many copies.
+const STREAMS: [(&str, usize); 2] = [("one", 1), ("three", 3)];
 
-/// A stream is away for so long at most between two acknowledged messages.
-type Times = Vec<(&'static str, Duration)>;
+type Times = Vec<(String, Duration)>;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== the life of a forest of three ({ROUNDS} rounds, in turn)");
     let builds = builds();
-    let mut all: BTreeMap<(usize, &str, &str), Vec<Duration>> = BTreeMap::new();
+    let mut all: BTreeMap<(usize, String, &str), Vec<Duration>> = BTreeMap::new();
     for _ in 0..ROUNDS {
         for build in &builds {
             let lived = live(&build.laptop()?).with_context(|| format!("the build {}", build.name))?;
@@ -42,52 +44,62 @@ fn live(laptop: &Laptop) -> anyhow::Result<Times> {
     let servers = nats::servers();
     let [new, old] = &servers[..] else { anyhow::bail!("two versions are needed: run make tools") };
     let (new, old) = (new.display().to_string(), old.display().to_string());
-    let mut times = Times::new();
-    let mut timed = |what, args: &[&str]| -> anyhow::Result<()> {
-        let begun = Instant::now();
-        laptop.done(args)?;
-        times.push((what, begun.elapsed()));
-        Ok(())
-    };
-    timed("plant", &["plant", "local", "medium", "--name", "bench", "--engine-binary", &old])?;
-    let ips = addresses(laptop)?;
-    let clients: Vec<_> = ips.iter().map(|ip| SocketAddr::new(*ip, 4222)).collect();
-    let client = Client::connect(&clients);
-    for (name, subject, copies) in [("ONE", "one", 1), ("THREE", "three", 3)] {
-        let (name, subjects) = (name.to_owned(), vec![subject.to_owned()]);
-        let config = stream::Config { name, subjects, num_replicas: copies, ..Default::default() };
+    laptop.done(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &old])?;
+    let at: Vec<_> = laptop.addresses("bench")?.into_iter().map(|ip| SocketAddr::new(ip, 4222)).collect();
+    let client = Client::connect(&at);
+    for (name, copies) in STREAMS {
+        let config = stream::Config { name: name.to_owned(), num_replicas: copies, ..Default::default() };
         client.run(|jetstream| async move { make(&jetstream, config).await });
     }
-    let publishers = ["one", "three"].map(|subject| Publisher::start(clients.clone(), subject));
-    timed("upgrade to another nats-server", &["upgrade", "bench", "--engine", &new])?;
-    let [one, three] = publishers.map(Publisher::stop);
-    let killed = killed(ips[0])?;
-    timed("shrink from three to one", &["shrink", "bench", "bench-node-2", "bench-node-3"])?;
+    let mut times = under_load("upgrade", &at, || laptop.done(&["upgrade", "bench", "--engine", &new]))?;
+
+    // The node with the only copy of a stream is restarted, and is the first to leave.
+    let lone = client.run(|jetstream| async move { existing(&jetstream, "one").await });
+    let holder = lone.cached_info().cluster.as_ref().and_then(|group| group.leader.clone());
+    let node = |index: usize| format!("bench-node-{}", index % 3 + 1);
+    let first = (0..3).find(|index| holder == Some(node(*index))).context("nobody has the stream")?;
+    let idle: Vec<_> = (0..IDLE_CLIENTS).map(|_| Client::connect(&at[first..=first])).collect();
+    times.extend(under_load("restart", &at, || laptop.done_at("bench", &node(first), "restart"))?);
+    drop(idle);
+    let mut left = Duration::ZERO;
+    times.extend(under_load("shrink from three to one", &at, || {
+        let begun = Instant::now();
+        laptop.done_at("bench", &node(first), "leave")?;
+        left = begun.elapsed();
+        laptop.done(&["shrink", "bench", &node(first), &node(first + 1)])
+    })?);
+    times.push(("leave, one of three".to_owned(), left));
     laptop.done(&["teardown", "bench"])?;
-    times.push(("away in the upgrade, a stream with one copy", one.longest_gap));
-    times.push(("away in the upgrade, a stream with three", three.longest_gap));
-    times.push(("a server killed, until its node is well", killed));
     Ok(times)
 }
 
-fn addresses(laptop: &Laptop) -> anyhow::Result<Vec<IpAddr>> {
-    let status = laptop.done(&["status", "bench"])?;
-    let nodes = status["nodes"].as_array().context("no nodes in the status")?;
-    let ips: Option<Vec<_>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
-    ips.context("a node without an address")
-}
-
-/// Kills the server of this node with -9.
-fn killed(ip: IpAddr) -> anyhow::Result<Duration> {
-    let health = || Some(http::get(SocketAddr::new(ip, 8223), "/health").ok()?.json());
-    let pid = |health: &serde_json::Value| health["engine"]["pid"].as_u64();
-    let before = until("it is well", || health().filter(|health| health["status"] == "pass"));
-    let before = pid(&before).context("no pid in /health")?;
-    ensure!(before > 1, "no pid of a server: {before}");
+/// How long `change` takes while both streams are written to, and the longest time for which each takes nothing. No message
+/// that was acknowledged may be missing afterwards.
+fn under_load<T>(
+    what: &str,
+    at: &[SocketAddr],
+    change: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<Times> {
+    let client = Client::connect(at);
+    for (name, _) in STREAMS {
+        // Each publisher counts from one.
+        client.run(|jetstream| async move { existing(&jetstream, name).await.purge().await })?;
+    }
+    let publishers = STREAMS.map(|(name, _)| Publisher::start(at.to_vec(), name));
+    let goes_on = |publisher: &Publisher| {
+        let count = publisher.count();
+        until("the stream takes messages", || (publisher.count() > count).then_some(()));
+    };
+    publishers.iter().for_each(goes_on);
     let begun = Instant::now();
-    signal(u32::try_from(before)?, Signal::KILL);
-    until("it is well again", || {
-        health().filter(|health| health["status"] == "pass" && pid(health).is_some_and(|pid| pid != before))
-    });
-    Ok(begun.elapsed())
+    change()?;
+    let mut times = vec![(what.to_owned(), begun.elapsed())];
+    publishers.iter().for_each(goes_on);
+    for ((name, copies), published) in STREAMS.into_iter().zip(publishers.map(Publisher::stop)) {
+        let kept = client.run(|jetstream| async move { numbers(&jetstream, name).await });
+        let lost = published.acknowledged.iter().filter(|number| !kept.contains(number)).count();
+        ensure!(lost == 0, "{what}: the stream {name} has lost {lost} acknowledged messages");
+        times.push((format!("{what}, longest gap of R{copies}"), published.longest_gap));
+    }
+    Ok(times)
 }

@@ -5,6 +5,7 @@ mod build;
 mod flood;
 mod grow;
 mod health;
+mod killed;
 mod life;
 mod plant;
 mod register;
@@ -45,7 +46,7 @@ type Bench = fn() -> anyhow::Result<()>;
 
 /// Those that are named, or all.
 fn run(names: &[String]) -> anyhow::Result<()> {
-    let all: [(&str, Bench); 12] = [
+    let all: [(&str, Bench); 14] = [
         ("start", start_to_healthy),
         ("health", health::run),
         ("flood", flood::run),
@@ -53,9 +54,11 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("webdav", webdav::run),
         ("crowd", webdav::crowd),
         ("plant", plant::run),
+        ("founding", plant::founding),
         ("routes", routes::run),
         ("grow", grow::run),
         ("life", life::run),
+        ("killed", killed::run),
         ("rest", rest::run),
         ("register", register::run),
     ];

@@ -13,6 +13,9 @@ use crate::build::{Build, builds};
 use crate::row;
 
 const ROUNDS: usize = 9;
+const FOUNDINGS: usize = 50;
+/// No sooner does a server call for another vote.
+const NEXT_VOTE: Duration = Duration::from_secs(4);
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let builds = builds();
@@ -22,7 +25,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let mut bare = Vec::new();
         for _ in 0..ROUNDS {
             for (build, times) in builds.iter().zip(&mut times) {
-                times.push(planted(build, nodes)?);
+                times.push(planted(build, nodes, &nats::server())?);
             }
             bare.push(scripted(nodes)?);
         }
@@ -34,9 +37,23 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn planted(build: &Build, nodes: u8) -> anyhow::Result<Duration> {
+/// How often the first vote is lost shows in the slowest of many.
+pub(crate) fn founding() -> anyhow::Result<()> {
+    println!("== a lone founder and its witness ({FOUNDINGS} plantings with each server)");
+    let build = &builds()[0];
+    for server in nats::servers() {
+        let mut times: Vec<_> =
+            (0..FOUNDINGS).map(|_| planted(build, 1, &server)).collect::<Result<_, _>>()?;
+        let late = times.iter().filter(|took| **took >= NEXT_VOTE).count();
+        let name = server.file_name().unwrap_or_default().display();
+        row(&format!("{name}, {late} needed a second vote: now"), &mut times);
+    }
+    Ok(())
+}
+
+fn planted(build: &Build, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
     let laptop = build.laptop()?;
-    let (server, count) = (nats::server().display().to_string(), nodes.to_string());
+    let (server, count) = (server.display().to_string(), nodes.to_string());
     let begun = Instant::now();
     laptop.done(&["plant", "local", "--nodes", &count, "--name", "bench", "--engine-binary", &server])?;
     let took = begun.elapsed();
@@ -45,7 +62,7 @@ fn planted(build: &Build, nodes: u8) -> anyhow::Result<Duration> {
 }
 
 /// The servers of one round; dropped, they are ended.
-struct Servers(Vec<Child>);
+pub(crate) struct Servers(pub(crate) Vec<Child>);
 
 impl Drop for Servers {
     fn drop(&mut self) {
@@ -59,12 +76,11 @@ impl Drop for Servers {
 fn scripted(nodes: u8) -> anyhow::Result<Duration> {
     let dir = tempfile::tempdir()?;
     let address = |n: u8| Ipv4Addr::new(127, 200, 200, n);
-    let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
     let mut servers = Servers(Vec::new());
     let begun = Instant::now();
     for n in 1..=nodes {
         let config = dir.path().join(format!("{n}.conf"));
-        std::fs::write(&config, self::config(dir.path(), n, address(n), nodes, &routes.join(", ")))?;
+        std::fs::write(&config, self::config(dir.path(), n, nodes, address))?;
         let child = Command::new(nats::server()).arg("-c").arg(&config).stderr(Stdio::null()).spawn()?;
         servers.0.push(child);
     }
@@ -80,7 +96,10 @@ fn scripted(nodes: u8) -> anyhow::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-fn config(dir: &Path, n: u8, ip: Ipv4Addr, nodes: u8, routes: &str) -> String {
+/// That of the bare server `n` of so many.
+pub(crate) fn config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
+    let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
+    let (ip, routes) = (address(n), routes.join(", "));
     let cluster = match nodes {
         1 => String::new(),
         _ => format!("cluster {{ name: bare, listen: \"{ip}:6222\", routes: [{routes}] }}\n"),

@@ -1,33 +1,76 @@
-//! What an agent takes that has nothing to do: in a forest of three without clients.
+//! What an agent takes that has nothing to do: in a forest of three without clients. In the same minute, two daemons that small
+//! machines often have, at like work: monit, which looks at one of the servers, and Prometheus' node exporter, which is asked.
 
 use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use forest_tests::{nats, process};
+use forest_tests::{http, nats, process};
 
-use crate::build::{Laptop, builds};
+use crate::build::builds;
+use crate::plant::Servers;
 
 /// Until what a start brings is over, and how long it is looked at then.
 const SETTLED: Duration = Duration::from_secs(60);
 const LOOKED_AT: Duration = Duration::from_secs(60);
+/// Every so many seconds the exporter is asked.
+const SCRAPED: u64 = 15;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== an agent at rest, in a forest of three without clients: the middle one of the three");
+    let (server, dir) = (nats::server().display().to_string(), tempfile::tempdir()?);
+    let (mut laptops, mut all) = (Vec::new(), Vec::new());
     for build in builds() {
         let laptop = build.laptop()?;
-        let server = nats::server().display().to_string();
-        laptop.done(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &server])?;
-        pass(SETTLED);
-        let told = rest(&laptop);
-        laptop.done(&["teardown", "bench"])?;
-        println!("  {:<8} {}", build.name, told?);
+        laptop.done(&["plant", "local", "medium", "--name", build.name, "--engine-binary", &server])?;
+        all.push((build.name, laptop.agents()));
+        laptops.push(laptop);
     }
-    Ok(())
+    let ip = laptops[0].addresses(all[0].0)?[0];
+    let metrics = SocketAddr::new(ip, 9100);
+    let mut others = Servers(vec![monit(dir.path(), ip)?]);
+    others.0.push(start(
+        Command::new("prometheus-node-exporter").arg(format!("--web.listen-address={metrics}")),
+    )?);
+    all.extend(["monit", "exporter"].into_iter().zip(others.0.iter().map(|other| vec![other.id()])));
+    pass(SETTLED);
+    std::thread::scope(|scope| {
+        let looks: Vec<_> = all.iter().map(|(name, pids)| (name, scope.spawn(|| rest(pids)))).collect();
+        for _ in 0..LOOKED_AT.as_secs() / SCRAPED {
+            http::get(metrics, "/metrics")?;
+            pass(Duration::from_secs(SCRAPED));
+        }
+        for (name, look) in looks {
+            println!("  {name:<8} {}", look.join().expect("it ends")?);
+        }
+        Ok(())
+    })
 }
 
-fn rest(laptop: &Laptop) -> anyhow::Result<String> {
-    let agents = laptop.agents();
+/// It asks the server at `ip` how it is, as often as an agent does.
+fn monit(dir: &Path, ip: IpAddr) -> anyhow::Result<Child> {
+    let files =
+        ["pidfile", "idfile", "statefile"].map(|file| format!("set {file} {}/{file}\n", dir.display()));
+    let check =
+        format!("check host nats address {ip} if failed port 8222 protocol http request /healthz then alert");
+    let config = dir.join("monitrc");
+    fs::write(&config, format!("set daemon 5\n{}{check}\n", files.concat()))?;
+    fs::set_permissions(&config, fs::Permissions::from_mode(0o600))?;
+    start(Command::new("monit").arg("-Ic").arg(config))
+}
+
+fn start(command: &mut Command) -> anyhow::Result<Child> {
+    let started = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    started.with_context(|| {
+        format!("failed to run {}: `make bench` installs it", command.get_program().display())
+    })
+}
+
+fn rest(agents: &[u32]) -> anyhow::Result<String> {
     let before: Vec<_> = agents.iter().map(|pid| ticks(*pid)).collect::<Result<_, _>>()?;
     let mut threads = Vec::new();
     for _ in 0..LOOKED_AT.as_secs() {

@@ -2,7 +2,8 @@
 //! others to read. In the same image, in turns, with the same programs; the packages of the classic one lie in the
 //! image, so that no download counts.
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -34,6 +35,8 @@ bootcmd:
 struct Times {
     /// NATS and JetStream answer, and the entry is in the registry.
     serves: Duration,
+    /// The same, counted from the first packet that the machine answered.
+    since_network: Duration,
     /// cloud-init has finished.
     planted: Duration,
 }
@@ -57,7 +60,11 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
             all.sort();
             all[all.len() / 2]
         };
-        let median = Times { serves: middle(|times| times.serves), planted: middle(|times| times.planted) };
+        let median = Times {
+            serves: middle(|times| times.serves),
+            since_network: middle(|times| times.since_network),
+            planted: middle(|times| times.planted),
+        };
         saw(&format!("{name}, median of {}", all.len()), median.shown());
     }
     for agent in [false, true] {
@@ -89,6 +96,11 @@ fn planted(stage: &mut Stage, agent: bool, vendor: &str) -> anyhow::Result<Guest
 fn times(stage: &Stage, guest: &mut Guest) -> anyhow::Result<Times> {
     let begun = Instant::now();
     let monitor = SocketAddr::new(guest.ip().into(), 8222);
+    guest.wait("its network is up", |_| {
+        let knock = TcpStream::connect_timeout(&monitor, Duration::from_millis(200));
+        Ok(knock.err().is_none_or(|err| err.kind() == ErrorKind::ConnectionRefused).then_some(()))
+    })?;
+    let network = begun.elapsed();
     guest.wait("NATS serves and the entry stands", |_| {
         let answers = http::get(monitor, "/healthz").is_ok_and(|answer| answer.code == 200);
         let jetstream = || http::get(monitor, "/jsz").is_ok_and(|answer| jetstream_is_usable(&answer.body));
@@ -96,7 +108,7 @@ fn times(stage: &Stage, guest: &mut Guest) -> anyhow::Result<Times> {
     })?;
     let serves = begun.elapsed();
     guest.booted()?;
-    Ok(Times { serves, planted: begun.elapsed() })
+    Ok(Times { serves, since_network: serves - network, planted: begun.elapsed() })
 }
 
 /// Standalone, or with a leader.
@@ -135,8 +147,9 @@ fn readable(guest: &Guest, agent: bool) -> anyhow::Result<()> {
 impl Times {
     fn shown(&self) -> String {
         format!(
-            "serves after {:.1} s, cloud-init done after {:.1} s",
+            "serves after {:.1} s, {:.1} s after its network; cloud-init done after {:.1} s",
             self.serves.as_secs_f32(),
+            self.since_network.as_secs_f32(),
             self.planted.as_secs_f32()
         )
     }

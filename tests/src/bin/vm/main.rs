@@ -12,6 +12,7 @@ mod power;
 mod power_on;
 mod refusals;
 mod registry;
+mod rest;
 mod stage;
 mod unit;
 
@@ -32,6 +33,7 @@ const SCENARIOS: &[Scenario] = &[
     ("unit", Some(1), unit::play),
     ("outages", Some(1), outages::play),
     ("earlier", Some(1), earlier::play),
+    ("rest", Some(1), rest::play),
     ("refusals", Some(2), refusals::play),
     ("registry", Some(2), registry::play),
     ("power", Some(2), power::play),

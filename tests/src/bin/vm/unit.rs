@@ -20,7 +20,6 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     analyzed(guest)?;
     confined(guest)?;
     shared(guest)?;
-    at_rest(guest)?;
     let servers = servers(guest)?;
     frozen(guest)?;
     killed(guest)?;
@@ -73,14 +72,6 @@ pub(super) fn shared(guest: &Guest) -> anyhow::Result<()> {
         ensure!(mount.contains(option), "{option} is missing: {mount}");
     }
     guest.sh("test -s /mnt/forest/registry.json").map(drop)
-}
-
-/// What a node that has nothing to do asks of the share, by the kernel's own count.
-fn at_rest(guest: &Guest) -> anyhow::Result<()> {
-    let counted = guest.sh("asked() { awk '/^SMBs:/ { print $2 }' /proc/fs/cifs/Stats; }; \
-         before=$(asked); sleep 60; echo $(($(asked) - before))")?;
-    saw("requests to the share in a minute, with nothing to do", counted);
-    Ok(())
 }
 
 /// Engine and witness: pid and start of each.

@@ -1,0 +1,56 @@
+//! A node that has nothing to do: what it asks of the share, and that it hears all the same of what others write, and of a
+//! share that goes.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use forest_tests::vm::Guest;
+use forest_tests::wait::moment;
+use serde_json::json;
+
+use crate::stage::{FOREST, Stage, saw};
+
+/// Until a node in which nothing happens is at rest.
+const SETTLES: Duration = Duration::from_secs(45);
+const MINUTES: u64 = 2;
+/// The kernel counts each command, and sends up to three in one packet that is answered as one: a round trip.
+const COUNTS: &str = "awk '/^SMBs:/ { n += $2 } END { print n }' /proc/fs/cifs/Stats; \
+    ss -Hti dport = :445 | grep -o 'data_segs_out:[0-9]*' | cut -d: -f2";
+
+pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
+    guests.push(stage.planted(1, &stage.plan(1))?);
+    let guest = &mut guests[0];
+    guest.healthy()?;
+    guest.booted()?;
+    moment(SETTLES);
+    let before = counts(guest)?;
+    moment(Duration::from_mins(MINUTES));
+    let after = counts(guest)?;
+    let [commands, trips] = [0, 1].map(|at| (after[at] - before[at]) / MINUTES);
+    saw("asked of the share in a minute", format!("{trips} round trips with {commands} commands"));
+
+    let mut registry = stage.registry()?;
+    registry["nodes"][FOREST] = json!([]);
+    stage.lab.storage.replace("registry.json", registry.to_string().as_bytes())?;
+    let begun = Instant::now();
+    guest.wait("its entry is back", |_| Ok(stage.entries().is_ok_and(|all| all.len() == 1).then_some(())))?;
+    saw("an entry that another has dropped is back after", format!("{:.1?}", begun.elapsed()));
+
+    moment(SETTLES);
+    stage.lab.storage.reachable(false)?;
+    let begun = Instant::now();
+    guest.until_health("it misses the share", |health| {
+        health["checks"]["share:mounted"][0]["status"] == "warn"
+    })?;
+    saw("a share that fell silent is missed after", format!("{:.1?}", begun.elapsed()));
+    stage.lab.storage.reachable(true)?;
+    guest.healthy()?;
+    ensure!(trips <= 60, "more than a round trip a second");
+    Ok(())
+}
+
+fn counts(guest: &Guest) -> anyhow::Result<[u64; 2]> {
+    let said = guest.sh(COUNTS)?;
+    let counts: Vec<u64> = said.lines().map(str::parse).collect::<Result<_, _>>()?;
+    counts.try_into().map_err(|_| anyhow::anyhow!("not the counts of one connection: {said}"))
+}

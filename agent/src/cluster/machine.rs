@@ -164,10 +164,10 @@ impl Wait {
                 Reason::FounderLost,
                 "this node founded the forest and its store is empty; no member reports a meta leader".to_owned(),
             ),
-            Self::Partner => (
-                Reason::WaitsForFounder,
-                "the group is founded as soon as three of the nodes that were planted together are there".to_owned(),
-            ),
+            Self::Partner => {
+                let message = "this node founds the group with a partner, once three that were planted together are there";
+                return Fault::new(Reason::WaitsForFounder, message).advise("wait: without them it takes a witness");
+            }
             Self::Turn(node) => (
                 Reason::WaitsForFounder,
                 format!("{node} is joining the group; nodes on empty stores join one after the other"),

@@ -1,11 +1,12 @@
 //! Bringing a quorum back that is lost for good. Only ever for a person who knows that the others are dead: two halves
 //! of a group that are rescued apart never come together again.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::secrets::Record;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::fault::{Fault, chain};
 use crate::jetstream::client::Api;
@@ -54,8 +55,7 @@ async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
 /// # Errors
 /// The server here does not answer.
 pub async fn leader(settings: &Settings, record: &Record, dead: &str) -> Result<Option<String>, Fault> {
-    let until = Instant::now() + VACANCY;
-    loop {
+    awaited(async || {
         let leader = match settings.engine.kind {
             EngineKind::NatsServer => {
                 let api = api(settings, record).await?;
@@ -63,9 +63,21 @@ pub async fn leader(settings: &Settings, record: &Record, dead: &str) -> Result<
             }
             EngineKind::Nimsforest => reported(settings).await?,
         };
-        let leader = leader.filter(|leader| leader != dead);
-        if leader.is_some() || Instant::now() >= until {
-            return Ok(leader);
+        Ok(leader.filter(|leader| leader != dead))
+    })
+    .await
+}
+
+/// Asks until somebody leads. The server here may just be making way for the next, as it does when NimsForest moves after a
+/// node's death: that is waited out, and is no time in which nobody led.
+async fn awaited(ask: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result<Option<String>, Fault> {
+    let begun = Instant::now();
+    let mut vacant = begun;
+    loop {
+        match ask().await {
+            Err(_) if begun.elapsed() < VACANCY => vacant = Instant::now(),
+            Ok(None) if vacant.elapsed() < VACANCY => {}
+            told => return told,
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -105,4 +117,26 @@ pub async fn by_order(settings: &Settings, record: &Record) -> Result<Option<Res
 
 fn fault(err: &Unanswered) -> Fault {
     Fault::new(Reason::NatsUnreachable, err.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What comes of a server that is away for so many seconds, and knows a leader after so many.
+    async fn told(away: u64, led: u64) -> Result<bool, Reason> {
+        let begun = Instant::now();
+        let ask = async || match begun.elapsed().as_secs() {
+            now if now < away => Err(Fault::new(Reason::NatsUnreachable, "refused")),
+            now => Ok((now >= led).then(|| "n1".to_owned())),
+        };
+        awaited(ask).await.map(|leader| leader.is_some()).map_err(|fault| fault.reason)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_is_being_replaced_is_waited_for_and_has_its_time_to_find_a_leader() {
+        assert_eq!(told(15, 30).await, Ok(true));
+        assert_eq!(told(0, 30).await, Ok(false));
+        assert_eq!(told(30, 30).await, Err(Reason::NatsUnreachable));
+    }
 }

@@ -65,6 +65,15 @@ pub struct Extent {
 }
 
 impl Extent {
+    /// Is this the beginning of `whole`, and nothing else? Whatever somebody wrote since is younger than all of that.
+    pub fn begins(&self, whole: &Self) -> bool {
+        let last = |extent: &Self| extent.last_ts.parse::<Timestamp>().ok();
+        let is_old = last(self).zip(last(whole)).is_some_and(|(own, whole)| own <= whole);
+        (self.first_seq, &self.first_ts) == (whole.first_seq, &whole.first_ts)
+            && self.last_seq < whole.last_seq
+            && is_old
+    }
+
     /// Is this what `before` has come to be, with or without what was written and consumed since? Times tell it from a
     /// stream of the same name that somebody else began.
     pub fn continues(&self, before: &Self) -> bool {

@@ -4,7 +4,7 @@
 //! that a store of that name is the one that was moved. A stream that the forest has, and was not asked for by this
 //! take-over, is somebody else's and never touched; nor is one that holds messages which the snapshot cannot account
 //! for. Measured on 2.9.10 and 2.15.1: a restore that was cut short leaves a name without a stream, which must be
-//! deleted before another restore.
+//! deleted before another restore; on 2.15.1 it may leave the messages that had arrived, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +92,9 @@ fn restoring(journal: &Journal, streams: Option<&BTreeMap<String, Found>>) -> Ne
             (_, None) => return Next::Restore(name),
             (Progress::Begun, Some(found)) if is_whole(stream, found) => return Next::Accept(name),
             (Progress::Begun | Progress::Undoing, Some(found)) if last_seq(found) == 0 => {
+                return Next::Replace(name);
+            }
+            (Progress::Begun, Some(Found::There { extent, .. })) if extent.begins(&stream.extent) => {
                 return Next::Replace(name);
             }
             (Progress::Undoing, Some(_)) => return Next::Undo(name),

@@ -324,3 +324,26 @@ fn a_stream_that_others_made_is_told_from_the_restored_one() {
     let consumed = Extent { first_seq: 8, first_ts: "x".to_owned(), ..extent("a", true, 9) };
     assert!(consumed.continues(&before));
 }
+
+#[test]
+fn the_beginning_that_a_restore_left_is_replaced_unless_somebody_wrote_to_it() {
+    let until = |ours, last_seq, year: u16| Extent {
+        last_ts: format!("{year}-01-01T00:00:00Z"),
+        ..extent("a", ours, last_seq)
+    };
+    let mut node = Node::new();
+    node.run(&mut std::iter::empty());
+    let mut journal = node.journal.unwrap();
+    journal.streams =
+        vec![Carried { extent: until(true, 5, 2025), progress: Progress::Begun, ..carried("a") }];
+    let beside = |extent| {
+        restoring(
+            &journal,
+            Some(&[("a".to_owned(), Found::There { extent, consumers: BTreeSet::new() })].into()),
+        )
+    };
+    let conflict = Next::Conflict(vec![("a".to_owned(), 3)]);
+    assert_eq!(beside(until(true, 3, 2024)), Next::Replace("a".to_owned()));
+    assert_eq!(beside(until(true, 3, 2026)), conflict);
+    assert_eq!(beside(until(false, 3, 2024)), conflict);
+}

@@ -105,6 +105,9 @@ impl TakeOver<'_> {
     /// Until it is done; `None`: there is nothing to take over.
     async fn run(&self) -> Result<Option<Journal>, Failure> {
         let mut journal = self.file.read()?;
+        let streams = journal.iter().flat_map(|journal| &journal.streams);
+        let mut unconfirmed: BTreeSet<_> =
+            streams.filter(|it| it.is_unconfirmed()).map(|it| it.name.clone()).collect();
         if let Some(journal) = &mut journal {
             journal.doubt();
         }
@@ -144,6 +147,12 @@ impl TakeOver<'_> {
                 (Next::Accept(name), Some(journal), Some((_, found))) if is_ahead(journal, found, &name) => {
                     // Whoever writes to it may have done with its consumers what they like.
                     self.progress(journal, &name, Progress::Restored)?;
+                }
+                (Next::Accept(name), Some(journal), Some((_, found)))
+                    if unconfirmed.contains(&name) && is_unread(found, &name) =>
+                {
+                    unconfirmed.remove(&name);
+                    self.progress(journal, &name, Progress::Undoing)?;
                 }
                 (Next::Accept(name), Some(journal), Some((api, _))) => {
                     self.verify(api, journal, &name).await?;
@@ -329,6 +338,11 @@ impl TakeOver<'_> {
 
 fn unanswered(err: &Unanswered) -> Failure {
     Fault::new(Reason::TakeOverFailed, chain(err)).into()
+}
+
+/// Has nobody made a durable consumer of it?
+fn is_unread(found: &BTreeMap<String, Found>, name: &str) -> bool {
+    matches!(found.get(name), Some(Found::There { consumers, .. }) if consumers.is_empty())
 }
 
 /// Was something written to a restored stream since?

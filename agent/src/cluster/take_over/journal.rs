@@ -103,6 +103,14 @@ pub struct Carried {
     pub progress: Progress,
 }
 
+impl Carried {
+    /// Was its restore never seen to end, and could nothing tell by now? nats-server 2.15 keeps all messages of one that lacks only
+    /// its last word, and never serves them. Of a stream with consumers those tell; a sealed one cannot be taken away safely.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.progress == Progress::Begun && self.consumers.is_empty() && self.config["sealed"] != true
+    }
+}
+
 /// The file's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {

@@ -51,7 +51,6 @@ ALOUD = --profile long --success-output immediate
 CHAOS = cluster::chaos cluster::renewal that_is_killed killed_at_any_moment nimsforest::restarts nimsforest::chaos
 chaos: test-tools ## twenty forests planted at one moment, fifty that grow, thirty each that shrink, are taken over, upgraded: under kill -9; NimsForest ended twenty times each way
 	$(NATS) FOREST_CHAOS=long $(NEXTEST) $(ALOUD) $(CHAOS)
-	$(NATS) $(NEXTEST) --run-ignored all engine_faults::floods_its_log
 
 leave: test-tools ## forests that get smaller: under load, killed, after a death (minutes each)
 	$(NATS) $(NEXTEST) $(ALOUD) --run-ignored all cluster::leave

@@ -16,6 +16,7 @@ pub mod encrypted;
 pub mod gifts;
 pub mod lame_duck;
 pub mod limits;
+mod logged;
 pub mod nats_config;
 pub mod nats_server;
 pub mod nimsforest;

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::fs;
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,15 +14,13 @@ use serde::{Deserialize, Serialize};
 use crate::child::Gate;
 use crate::engine::program::Versions;
 use crate::engine::store::{self, Store};
-use crate::engine::written;
+use crate::engine::{logged, written};
 use crate::fault::Fault;
 use crate::settings::{EngineKind, Settings};
 use crate::state::{File, Kept, StateFile};
 
 /// The note of a witness, in its store, with which it is deleted.
 const OF_WITNESS: &str = "engine-version.json";
-/// How a server's log says what it is.
-const LOGGED: &str = "  Version:  ";
 
 /// What is noted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,16 +130,8 @@ impl Written {
         let name = name.to_string_lossy().into_owned();
         let files = fs::read_dir(dir).into_iter().flatten().flatten();
         let ours = files.filter(|file| file.file_name().to_string_lossy().starts_with(&name));
-        let texts = ours.filter_map(|file| fs::read(file.path()).ok());
-        // [PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1
-        let told = |line: &str| {
-            let (before, version) = line.split_once(LOGGED)?;
-            let time = before.split_once("] ").map_or("", |(_, time)| time);
-            Some((time.to_owned(), version.trim().parse().ok()?))
-        };
-        texts
-            .flat_map(|text| String::from_utf8_lossy(&text).lines().filter_map(told).collect::<Vec<_>>())
-            .collect()
+        let opened = ours.filter_map(|file| fs::File::open(file.path()).ok());
+        opened.flat_map(|file| logged::servers(BufReader::new(file))).collect()
     }
 
     /// May `program` serve the store? Its version, where it tells one.

@@ -129,7 +129,6 @@ fn ignores_term() {
 }
 
 #[test]
-#[ignore = "failed once on an overloaded machine, see tests/FLAKY.md: make chaos"]
 fn floods_its_log() {
     // 100 MB, in lines, and then a server as it should be.
     let server = nats::servers()[0].display().to_string();

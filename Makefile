@@ -8,11 +8,16 @@ NATS = FOREST_TEST_NATS="$$(ls -d $(CURDIR)/.tools/nats-server-* | paste -sd:)"
 # The two programs, and of the test kit what is named behind it.
 BUILD = cargo build --locked -p forest-agent -p morpheus -p forest-tests --bin forest-agent --bin morpheus
 
+# Whole forests and machines run the two programs as people build them: unoptimised, these took more than half of the processors'
+# time. BUILT=debug: those of `make test`, which are built sooner, check for overflows and tell where they panic.
+BUILT = release
+PROGRAMS = $(NATS) FOREST_TEST_PROGRAMS="$(CURDIR)/target/$(BUILT)"
+
 # What runs when, and how many at once: .config/nextest.toml.
 NEXTEST = $$(ls -d .tools/cargo-nextest-*) nextest run --workspace --locked
 
 .PHONY: help demo dist installed fresh newcomer test webdav forests hunt chaos leave versions lint fmt doc deny bench cloud fuzz tools test-tools \
-	build-tools alerts manual book pictures vm vm-tools
+	build-tools programs alerts manual book pictures vm vm-tools
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -40,26 +45,26 @@ webdav: test-tools ## eight writers at each door of one directory, on WebDAV ser
 	@tools/install.sh webdav
 	$(NATS) $(NEXTEST) --success-output immediate --run-ignored all servers::
 
-forests: test-tools ## growing, founding, leaving, hosts in namespaces, morpheus (FLOWS="PART…": those that bear it in their names)
-	$(NATS) tools/tests.sh forests $(FLOWS)
+forests: test-tools programs ## growing, founding, leaving, hosts in namespaces, morpheus (FLOWS="PART…": those that bear it in their names)
+	$(PROGRAMS) tools/tests.sh forests $(FLOWS)
 
-hunt: test-tools ## tests played twenty times beside four processes that burn the processors (FLOWS="PART…")
-	$(NATS) tools/hunt.sh $(FLOWS)
+hunt: test-tools programs ## tests played twenty times beside four processes that burn the processors (FLOWS="PART…"; BUILT=debug for those of make test)
+	$(PROGRAMS) tools/hunt.sh $(FLOWS)
 
 # The long forms say what they saw.
 ALOUD = --profile long --success-output immediate
 CHAOS = cluster::chaos cluster::renewal that_is_killed killed_at_any_moment nimsforest::restarts nimsforest::chaos
-chaos: test-tools ## twenty forests planted at one moment, fifty that grow, thirty each that shrink, are taken over, upgraded: under kill -9; NimsForest ended twenty times each way
-	$(NATS) FOREST_CHAOS=long $(NEXTEST) $(ALOUD) $(CHAOS)
+chaos: test-tools programs ## twenty forests planted at one moment, fifty that grow, thirty each that shrink, are taken over, upgraded: under kill -9; NimsForest ended twenty times each way
+	$(PROGRAMS) FOREST_CHAOS=long $(NEXTEST) $(ALOUD) $(CHAOS)
 
-leave: test-tools ## forests that get smaller: under load, killed, after a death (minutes each)
-	$(NATS) $(NEXTEST) $(ALOUD) --run-ignored all cluster::leave
+leave: test-tools programs ## forests that get smaller: under load, killed, after a death (minutes each)
+	$(PROGRAMS) $(NEXTEST) $(ALOUD) --run-ignored all cluster::leave
 
-versions: test-tools ## forests upgraded and taken back between three versions of nats-server, every way (minutes)
-	$(NATS) $(NEXTEST) $(ALOUD) --run-ignored all morpheus::versions
+versions: test-tools programs ## forests upgraded and taken back between three versions of nats-server, every way (minutes)
+	$(PROGRAMS) $(NEXTEST) $(ALOUD) --run-ignored all morpheus::versions
 
-cloud: test-tools ## a laptop killed after every single call of the provider's API, in turn
-	$(NATS) FOREST_CLOUD_STRIDE=1 $(NEXTEST) $(ALOUD) hetzner_cloud::killed
+cloud: test-tools programs ## a laptop killed after every single call of the provider's API, in turn
+	$(PROGRAMS) FOREST_CLOUD_STRIDE=1 $(NEXTEST) $(ALOUD) hetzner_cloud::killed
 
 alerts: tools ## Prometheus looks at a real forest by the alert rules, and one node dies
 	$(BUILD)
@@ -80,9 +85,10 @@ vm-tools: tools
 	@tools/install.sh vm
 	@if [ "$$(id -u)" = 0 ]; then tools/vm-image.sh >/dev/null; fi
 
-vm: vm-tools ## whole virtual machines: cloud-init, systemd, real CIFS (needs root; VM="NAME…" plays those, `classic`, `cloud`, `nimsforest` and `packages` only so; BUILT=release: with what is released)
-	$(BUILD) $(if $(filter release,$(BUILT)),--release) -p forest-packaging --bin vm --bin share-client --bin stand-in-nimsforest --bin forest-packaging
-	$(NATS) FOREST_VM_BUILT=$(or $(BUILT),debug) tools/vm.sh $(VM)
+# With the tests: then libraries have the same features as for `make test`, and nothing is compiled a second time.
+vm: vm-tools programs ## whole virtual machines: cloud-init, systemd, real CIFS (needs root; VM="NAME…" plays those, `classic`, `cloud`, `nimsforest` and `packages` only so)
+	cargo build --locked --workspace --bins --tests
+	$(PROGRAMS) tools/vm.sh $(VM)
 
 lint: build-tools ## formatting and clippy
 	cargo fmt --all --check
@@ -121,6 +127,10 @@ bench: test-tools ## figures, in a release build (BENCH=plant: that one alone; F
 	@tools/install.sh bench
 	$(BUILD) --release --bin bench --bin flood
 	$(NATS) PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)
+
+# Those of the debug build come with the tests.
+programs: build-tools
+	$(if $(filter debug,$(BUILT)),,cargo build --locked --profile $(BUILT))
 
 tools: build-tools ## put the nats-servers of the tests into .tools/
 	@tools/install.sh nats

@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 if [ "$(id -u)" != 0 ]; then
     command -v sudo >/dev/null || { echo "vm: namespaces, taps and mounts need root: run it as root" >&2; exit 1; }
     echo "vm: namespaces, taps and mounts need root: going on by sudo" >&2
-    exec sudo --preserve-env=FOREST_TEST_NATS,FOREST_VM_BUILT,FOREST_VM_ROUNDS,FOREST_VM_SEED "$0" "$@"
+    exec sudo --preserve-env=FOREST_TEST_NATS,FOREST_TEST_PROGRAMS,FOREST_VM_ROUNDS,FOREST_VM_SEED "$0" "$@"
 fi
 image=$(tools/vm-image.sh)
 # What the laptop of the scenarios trusts.
@@ -20,7 +20,7 @@ export SSL_CERT_FILE="$image/box.crt"
 lane() {
     exec unshare --mount --net --pid --fork --kill-child --mount-proc sh -c '
         mount -t tmpfs -o size=8G,mode=0755 tmpfs /mnt
-        "target/${FOREST_VM_BUILT:-debug}/vm" "$@" &
+        target/debug/vm "$@" &
         wait $!
     ' vm /mnt "$image" "$PWD/target/vm/kept" "$@"
 }

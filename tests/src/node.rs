@@ -11,6 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::http::{self, Answer};
+pub use crate::programs::built;
 use crate::wait::{until, until_value};
 use crate::{bounded, lab, process};
 
@@ -252,18 +253,6 @@ const FIRST_OF_ALL: [&str; 19] = [
 #[must_use]
 pub fn agent_binary() -> PathBuf {
     built("forest-agent")
-}
-
-/// A program of the same build as this one.
-///
-/// # Panics
-/// If it was not built.
-#[must_use]
-pub fn built(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("the test has a path");
-    let dir = test.ancestors().find(|dir| dir.join(name).is_file());
-    dir.unwrap_or_else(|| panic!("no {name} near {}; run `cargo build --workspace`", test.display()))
-        .join(name)
 }
 
 impl Node {

@@ -1,9 +1,34 @@
-//! Executables that a test makes. Each is written by a process of its own: what this process has open for writing
+//! Executables: those that were built, and those that a test makes. Each of these is
+//! written by a process of its own: what this process has open for writing
 //! is open as well in every child that another thread is just starting, and the kernel executes no file that
 //! anybody has open for writing ("text file busy").
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+
+/// What people run, as opposed to the programs of the test kit.
+const SHIPPED: [&str; 2] = ["forest-agent", "morpheus"];
+
+/// A program of the same build as this one; forest-agent and morpheus from the directory `FOREST_TEST_PROGRAMS`, where that is set.
+///
+/// # Panics
+/// If it was not built.
+#[must_use]
+pub fn built(name: &str) -> PathBuf {
+    if let Some(dir) = std::env::var_os("FOREST_TEST_PROGRAMS").filter(|_| SHIPPED.contains(&name)) {
+        let program = Path::new(&dir).join(name);
+        assert!(
+            program.is_file(),
+            "no {}; run `make programs`, or unset FOREST_TEST_PROGRAMS",
+            program.display()
+        );
+        return program;
+    }
+    let test = std::env::current_exe().expect("the test has a path");
+    let dir = test.ancestors().find(|dir| dir.join(name).is_file());
+    dir.unwrap_or_else(|| panic!("no {name} near {}; run `cargo build --workspace`", test.display()))
+        .join(name)
+}
 
 /// Puts a script in place of whatever is at `path`.
 ///

@@ -24,6 +24,9 @@ const PATIENCE: Duration = Duration::from_secs(1500);
 /// Far beyond what the agent of a machine that runs takes; within this there is time for a second try.
 const PATIENCE_WITH_AGENT: Duration = Duration::from_secs(600);
 
+/// So many pauses lie between two looks: a guest has one slow processor, and every answer is taken from what is waited for.
+const PAUSES: u32 = 10;
+
 /// Who a guest is in its network.
 #[derive(Debug, Clone)]
 pub struct Host {
@@ -221,7 +224,7 @@ impl Guest {
                 bail!("{} died ({status}) while waiting until {what}", self.name());
             }
             ensure!(begun.elapsed() < patience, "waited {} s in vain until {what}", patience.as_secs());
-            pause();
+            (0..PAUSES).for_each(|_| pause());
         }
     }
 

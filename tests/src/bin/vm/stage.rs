@@ -9,6 +9,7 @@ use forest_cloud_init::{Engine, Fetch, Share, UserData};
 use forest_core::program::{Download, EngineKind, Sha256};
 use forest_core::secret::Secret;
 use forest_tests::nats;
+use forest_tests::programs::built;
 use forest_tests::vm::storage_box::{PASSWORD, USER};
 use forest_tests::vm::{Guest, Lab};
 use serde_json::{Value, json};
@@ -32,9 +33,8 @@ struct Program {
 impl Stage {
     /// Programs are the workspace's own build and the newest nats-server.
     pub(super) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
-        let built = std::env::current_exe()?.with_file_name("forest-agent");
         let (agent, engine) = (dir.join("forest-agent"), nats::server());
-        strip(&built, &agent)?;
+        strip(&built("forest-agent"), &agent)?;
         let stage = Self {
             agent: Program::read(&agent)?,
             engine: Program::read(&engine)?,
@@ -57,9 +57,8 @@ impl Stage {
 
     /// Puts a program of the tests' own among the others.
     pub(super) fn put_built(&self, name: &str) -> anyhow::Result<()> {
-        let built = std::env::current_exe()?.with_file_name(name);
         let stripped = self.dir.join(name);
-        strip(&built, &stripped)?;
+        strip(&built(name), &stripped)?;
         self.lab.storage.put(&format!("bin/{name}"), &fs::read(&stripped)?)
     }
 

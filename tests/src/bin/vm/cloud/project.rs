@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use forest_tests::hetzner::{FakeHetzner, Hooks, TOKEN};
+use forest_tests::programs::built;
 use forest_tests::vm::storage_box::{ACCOUNTS_HOST, NEEDLE, USER};
 use forest_tests::vm::{Guest, Host};
 use serde_json::Value;
@@ -93,7 +94,7 @@ impl Project {
 
     /// `morpheus` with these arguments, and nothing of this process's environment.
     pub(super) fn morpheus(&self, args: &[&str]) -> anyhow::Result<Command> {
-        let mut command = Command::new(std::env::current_exe()?.with_file_name("morpheus"));
+        let mut command = Command::new(built("morpheus"));
         command.args(args).env_clear().current_dir(&self.home).stdin(Stdio::null());
         command.env("HOME", &self.home).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("HCLOUD_ENDPOINT", self.api.endpoint()).env("HCLOUD_POLL_INTERVAL", "200ms");

@@ -70,7 +70,7 @@ fn shown(name: &str, said: &Said) {
     for dir in &home {
         settings.add_filter(dir, "DIR");
     }
-    settings.add_filter(r"/[^ ]*/target/debug/[^ ;]*", "PROGRAM");
+    settings.add_filter(r"/[^ ]*/target/[a-z]+/[^ ;]*", "PROGRAM");
     settings.bind(|| insta::assert_snapshot!(name, text));
 }
 

@@ -16,9 +16,11 @@ image=$(tools/vm-image.sh)
 # What the laptop of the scenarios trusts.
 export SSL_CERT_FILE="$image/box.crt"
 
-# lane [WORD…]: the scenarios that the words choose, in place of this shell.
+# lane [WORD…]: the scenarios that the words choose, in place of this shell. Where the kernel shares the processors out
+# by process session (autogroup), `nice` counts within one alone: so the lane has its own, as nice as the caller.
 lane() {
-    exec unshare --mount --net --pid --fork --kill-child --mount-proc sh -c '
+    exec unshare --mount --net --pid --fork --kill-child --mount-proc setsid sh -c '
+        nice 2>/dev/null >/proc/self/autogroup || true
         mount -t tmpfs -o size=8G,mode=0755 tmpfs /mnt
         target/debug/vm "$@" &
         wait $!

@@ -16,7 +16,9 @@ use crate::node::built;
 use crate::programs::script;
 use crate::wait::until;
 
+/// The key exchange that ssh prefers costs more than most of the commands that it carries.
 const SSHD: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\n\
+                    KexAlgorithms curve25519-sha256\n\
                     PidFile none\nMaxStartups 100\nSetEnv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n";
 
 /// /run is empty after a boot, and whatever was installed starts.

@@ -8,6 +8,8 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(20);
+/// So many of those at most, in a wait of as many seconds and more.
+const MOST_PAUSES: u64 = 5;
 
 /// Looks until `condition` gives something.
 ///
@@ -21,7 +23,7 @@ pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(start.elapsed() < PATIENCE, "waited {} s in vain until {what}", PATIENCE.as_secs());
-        pause();
+        pause_since(start);
     }
 }
 
@@ -39,8 +41,13 @@ pub fn until_value<T: Debug>(what: &str, mut look: impl FnMut() -> T, condition:
         }
         let seconds = PATIENCE.as_secs();
         assert!(start.elapsed() < PATIENCE, "waited {seconds} s in vain until {what}; it is {value:#?}");
-        pause();
+        pause_since(start);
     }
+}
+
+/// Longer, the longer the wait has lasted: every look takes time from what is waited for.
+fn pause_since(start: Instant) {
+    (0..start.elapsed().as_secs().clamp(1, MOST_PAUSES)).for_each(|_| pause());
 }
 
 /// The pause of a poll, in one place: nothing else in the tests sleeps.

@@ -327,6 +327,8 @@ impl Guest {
                 "LogLevel=ERROR",
             ])
             .args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=60", "-o", "ServerAliveInterval=60"])
+            // The one that it prefers costs more than most commands.
+            .args(["-o", "KexAlgorithms=curve25519-sha256"])
             .arg(format!("root@{}", self.ip()));
         command
     }

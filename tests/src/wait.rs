@@ -1,6 +1,7 @@
 //! Waiting on a condition: with a bound that only says "it hangs", never "it is slow".
 
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The bound of every wait: far beyond what any machine needs, so that reaching it means a hang.
@@ -10,6 +11,13 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(20);
 /// So many of those at most, in a wait of as many seconds and more.
 const MOST_PAUSES: u64 = 5;
+
+static IS_TIMED: AtomicBool = AtomicBool::new(false);
+
+/// From now on this process takes times by its waits: they look every 20 ms, however long they last.
+pub fn timed() {
+    IS_TIMED.store(true, Ordering::Relaxed);
+}
 
 /// Looks until `condition` gives something.
 ///
@@ -47,7 +55,13 @@ pub fn until_value<T: Debug>(what: &str, mut look: impl FnMut() -> T, condition:
 
 /// Longer, the longer the wait has lasted: every look takes time from what is waited for.
 fn pause_since(start: Instant) {
-    (0..start.elapsed().as_secs().clamp(1, MOST_PAUSES)).for_each(|_| pause());
+    pauses(start.elapsed().as_secs().clamp(1, MOST_PAUSES));
+}
+
+/// So many pauses; one, where waits are [`timed`].
+pub(crate) fn pauses(count: u64) {
+    let count = if IS_TIMED.load(Ordering::Relaxed) { 1 } else { count };
+    (0..count).for_each(|_| pause());
 }
 
 /// The pause of a poll, in one place: nothing else in the tests sleeps.

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::alarm::Alarm;
 use super::run;
 use crate::http;
-use crate::wait::{pause, until};
+use crate::wait::{pause, pauses, until};
 
 /// cloud-init's last word on the console.
 const FINISHED: &str = "finished at";
@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(1500);
 const PATIENCE_WITH_AGENT: Duration = Duration::from_secs(600);
 
 /// So many pauses lie between two looks: a guest has one slow processor, and every answer is taken from what is waited for.
-const PAUSES: u32 = 10;
+const PAUSES: u64 = 10;
 
 /// Who a guest is in its network.
 #[derive(Debug, Clone)]
@@ -224,7 +224,7 @@ impl Guest {
                 bail!("{} died ({status}) while waiting until {what}", self.name());
             }
             ensure!(begun.elapsed() < patience, "waited {} s in vain until {what}", patience.as_secs());
-            (0..PAUSES).for_each(|_| pause());
+            pauses(PAUSES);
         }
     }
 

@@ -33,6 +33,7 @@ const THREADS: usize = 16;
 const UPDATES: usize = 20;
 
 fn main() -> ExitCode {
+    forest_tests::wait::timed();
     match run(&std::env::args().skip(1).collect::<Vec<_>>()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(err) => {

@@ -42,6 +42,7 @@ struct Times {
 }
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
+    forest_tests::wait::timed();
     let (mut classic, mut ours) = (Vec::new(), Vec::new());
     for pair in 0..number("FOREST_VM_ROUNDS").unwrap_or(PAIRS) {
         for agent in [pair % 2 == 1, pair % 2 == 0] {

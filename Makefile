@@ -10,7 +10,8 @@ BUILD = cargo build --locked -p forest-agent -p morpheus -p forest-tests --bin f
 
 # Whole forests and machines run the two programs as people build them: unoptimised, these took more than half of the processors'
 # time. BUILT=debug: those of `make test`, which are built sooner, check for overflows and tell where they panic.
-BUILT = release
+BUILT ?= release
+$(if $(filter debug release dist,$(BUILT)),,$(error BUILT is "$(BUILT)"; say BUILT=release, BUILT=debug or BUILT=dist))
 PROGRAMS = $(NATS) FOREST_TEST_PROGRAMS="$(CURDIR)/target/$(BUILT)"
 
 # What runs when, and how many at once: .config/nextest.toml.
@@ -38,8 +39,8 @@ demo: tools ## a forest of three on this machine, and what a node is made of, wi
 	$(BUILD) --bin demo
 	$(NATS) target/debug/demo
 
-test: test-tools ## all tests but those of whole forests, with both versions of nats-server
-	$(NATS) tools/tests.sh default
+test: test-tools ## all tests but those of whole forests, with both versions of nats-server (FLOWS="PART…": those that bear it in their names)
+	$(NATS) tools/tests.sh default $(FLOWS)
 
 webdav: test-tools ## eight writers at each door of one directory, on WebDAV servers of many makers; docs/registry.md has the table
 	@tools/install.sh webdav
@@ -86,7 +87,7 @@ vm-tools: tools
 	@if [ "$$(id -u)" = 0 ]; then tools/vm-image.sh >/dev/null; fi
 
 # With the tests: then libraries have the same features as for `make test`, and nothing is compiled a second time.
-vm: vm-tools programs ## whole virtual machines: cloud-init, systemd, real CIFS (needs root; VM="NAME…" plays those, `classic`, `cloud`, `nimsforest` and `packages` only so)
+vm: vm-tools programs ## whole virtual machines: cloud-init, systemd, real CIFS (needs root; VM="NAME…" plays those, `classic`, `cloud`, `nimsforest` and `packages` only when named)
 	cargo build --locked --workspace --bins --tests
 	$(PROGRAMS) tools/vm.sh $(VM)
 
@@ -129,8 +130,8 @@ bench: test-tools ## figures, in a release build (BENCH=plant: that one alone; F
 	$(NATS) PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)
 
 # Those of the debug build come with the tests.
-programs: build-tools
-	$(if $(filter debug,$(BUILT)),,cargo build --locked --profile $(BUILT))
+programs: build-tools ## the two programs as whole forests and machines run them
+	$(if $(filter debug,$(BUILT)),,cargo build --locked --profile $(BUILT) --target-dir target)
 
 tools: build-tools ## put the nats-servers of the tests into .tools/
 	@tools/install.sh nats

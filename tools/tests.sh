@@ -18,8 +18,9 @@ ended=0
 # 100: tests failed. Anything else is no matter of a test.
 [ "$ended" = 100 ] || exit "$ended"
 
-# failed: the names in the report, a line each; none where one of them has no second try.
-failed=$(python3 - "$report" <<'EOF'
+# failed REPORT: the names in it, a line each; none where one of them has no second try.
+failed() {
+    python3 - "$1" <<'EOF'
 import sys, xml.etree.ElementTree as tree
 failed = []
 for suite in tree.parse(sys.argv[1]).iter("testsuite"):
@@ -30,11 +31,24 @@ for suite in tree.parse(sys.argv[1]).iter("testsuite"):
             failed.append(case.get("name"))
 print("\n".join(failed))
 EOF
-)
-[ -n "$failed" ] || exit "$ended"
+}
+
+once=$(failed "$report")
+[ -n "$once" ] || exit "$ended"
 echo
 echo "once more, alone:"
-echo "$failed" | sed 's/^/    /'
-only=$(echo "$failed" | sed 's/.*/test(=&)/' | paste -sd '|')
-"$nextest" nextest run --workspace --locked --profile alone --ignore-default-filter -E "$only"
-echo "$failed" | sed 's/^/flaky: /'
+echo "$once" | sed 's/^/    /'
+only=$(echo "$once" | sed 's/.*/test(=&)/' | paste -sd '|')
+ended=0
+"$nextest" nextest run --workspace --locked --profile alone --ignore-default-filter -E "$only" || ended=$?
+[ "$ended" = 0 ] || [ "$ended" = 100 ] || exit "$ended"
+twice=$(failed target/nextest/alone/junit.xml)
+[ "$profile" = forests ] && goal=forests || goal=test
+for name in $once; do
+    if echo "$twice" | grep -qxF "$name"; then
+        echo "failed twice; to see it again: make $goal FLOWS=$name"
+    else
+        echo "flaky: $name"
+    fi
+done
+exit "$ended"

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use forest_core::secrets::Credentials;
 use futures::StreamExt as _;
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::fault::chain;
 use crate::jetstream::monitor::{Unanswered, dialable};
@@ -21,6 +21,16 @@ use crate::jetstream::monitor::{Unanswered, dialable};
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// A connection that nobody has any more goes on trying by itself, also where it is refused each time: never again.
 const FOREVER: Duration = Duration::from_hours(24 * 365);
+/// How long a subscription at another server may take to be known at this one, and how often that is tried.
+const PROPAGATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+const NO_RESPONDERS: &str = "nobody listens there (no responders)";
+
+/// Why a question has no answer.
+enum Silence {
+    /// It has reached nobody.
+    NoResponders,
+    TimedOut,
+}
 
 /// A connection to a server. Clones share it. It reconnects by itself.
 #[derive(Debug, Clone)]
@@ -115,15 +125,34 @@ impl Api {
         }
     }
 
-    /// The same, a refusal being an answer too.
+    /// The same, to a subject that another server has just named: its answer and its subscription can come by different routes,
+    /// the answer first. Only what has reached nobody is sent again.
+    pub async fn request_announced(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        deadline: Duration,
+    ) -> Result<Value, Unanswered> {
+        let (begun, (patience, pause)) = (Instant::now(), PROPAGATION);
+        loop {
+            match self.request(subject, payload.clone(), deadline).await {
+                Err(err) if err.why == NO_RESPONDERS && begun.elapsed() < patience => sleep(pause).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// As [`Self::request`], a refusal being an answer too.
     pub async fn answer(
         &self,
         subject: &str,
         payload: Bytes,
         deadline: Duration,
     ) -> Result<Value, Unanswered> {
-        let heard = self.heard(subject, payload, deadline).await?;
-        heard.ok_or_else(|| self.unanswered(subject, format!("nobody answered within {deadline:?}")))
+        self.exchange(subject, payload, deadline).await?.map_err(|silence| match silence {
+            Silence::NoResponders => self.unanswered(subject, NO_RESPONDERS.to_owned()),
+            Silence::TimedOut => self.unanswered(subject, format!("nobody answered within {deadline:?}")),
+        })
     }
 
     /// The same; `None`: nobody listens there, or nobody who answered within `deadline`.
@@ -136,18 +165,29 @@ impl Api {
         payload: Bytes,
         deadline: Duration,
     ) -> Result<Option<Value>, Unanswered> {
+        Ok(self.exchange(subject, payload, deadline).await?.ok())
+    }
+
+    async fn exchange(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        deadline: Duration,
+    ) -> Result<Result<Value, Silence>, Unanswered> {
         let message = match timeout(deadline, self.client.request(subject.to_owned(), payload)).await {
-            Err(_) => return Ok(None),
-            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => return Ok(None),
+            Err(_) => return Ok(Err(Silence::TimedOut)),
+            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
+                return Ok(Err(Silence::NoResponders));
+            }
             Ok(Err(err)) => return Err(self.unanswered(subject, chain(&err))),
             Ok(Ok(message)) => message,
         };
         // A part of something larger is answered by nothing.
         if message.payload.is_empty() {
-            return Ok(Some(Value::Null));
+            return Ok(Ok(Value::Null));
         }
         let reply = serde_json::from_slice(&message.payload);
-        reply.map_err(|err| self.unanswered(subject, err.to_string()))
+        reply.map(Ok).map_err(|err| self.unanswered(subject, err.to_string()))
     }
 
     /// Nothing that could be used came of asking `subject`.

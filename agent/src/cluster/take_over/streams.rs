@@ -146,7 +146,7 @@ pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, 
         (&mut file).take(CHUNK as u64).read_to_end(&mut chunk).await.map_err(unread)?;
         let last = chunk.is_empty();
         let deadline = if last { UNPACKED } else { NEXT };
-        let reply = api.request(&subject, chunk.into(), deadline).await.map_err(failed)?;
+        let reply = api.request_announced(&subject, chunk.into(), deadline).await.map_err(failed)?;
         if last {
             return Ok(extent(reply.get("state")));
         }

@@ -280,3 +280,28 @@ async fn an_answer_is_waited_for_as_long_as_the_caller_says() {
     running.signal(Signal::KILL);
     running.ended().await;
 }
+
+/// As the subject for the chunks of a restore, where the stream comes to lie at another server.
+#[tokio::test]
+async fn a_subject_that_is_named_before_it_is_heard_gets_its_message_once() {
+    let place = Place::new();
+    let mut running = start(&server(), &place);
+    until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
+    let api = Api::connect(place.at(CLIENT), HANG).await.unwrap();
+    let listens_late = async {
+        // On the same connection, and so after the first try.
+        let unheard = api.request("late", "".into(), HANG).await.unwrap_err();
+        assert!(unheard.why.contains("no responders"), "{unheard}");
+        let mut chunks = api.client().subscribe("late").await.unwrap();
+        let chunk = tokio::time::timeout(HANG, chunks.next()).await.unwrap().unwrap();
+        api.client().publish(chunk.reply.unwrap(), chunk.payload).await.unwrap();
+        chunks
+    };
+    let (answer, mut chunks) =
+        tokio::join!(biased; api.request_announced("late", "7".into(), HANG), listens_late);
+    assert_eq!(answer.unwrap(), 7);
+    api.client().publish("late", "end".into()).await.unwrap();
+    assert_eq!(chunks.next().await.unwrap().payload, "end");
+    running.signal(Signal::KILL);
+    running.ended().await;
+}

@@ -14,6 +14,8 @@ BUILT ?= release
 $(if $(filter debug release dist,$(BUILT)),,$(error BUILT is "$(BUILT)"; say BUILT=release, BUILT=debug or BUILT=dist))
 PROGRAMS = $(NATS) FOREST_TEST_PROGRAMS="$(CURDIR)/target/$(BUILT)"
 
+$(if $(filter command line,$(origin FLOW)),$(error FLOW would choose nothing, and all would run; say FLOWS="$(FLOW)"))
+
 # What runs when, and how many at once: .config/nextest.toml.
 NEXTEST = $$(ls -d .tools/cargo-nextest-*) nextest run --workspace --locked
 
@@ -83,6 +85,7 @@ pictures: test-tools ## looks at the page of a real forest with a browser, and t
 	tools/pictures.sh
 
 vm-tools: tools
+	@tools/install.sh oldest
 	@tools/install.sh vm
 	@if [ "$$(id -u)" = 0 ]; then tools/vm-image.sh >/dev/null; fi
 
@@ -138,6 +141,7 @@ tools: build-tools ## put the nats-servers of the tests into .tools/
 
 # Apache, lighttpd and nginx for WebDAV; ufw and nft for hosts of the tests' own: installing them changes no rule of this machine.
 test-tools: tools
+	@tools/install.sh oldest
 	@tools/install.sh between
 	@tools/install.sh nextest
 	@tools/install.sh apache

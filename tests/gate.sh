@@ -52,7 +52,7 @@ expect() {
         echo "gate: with ${*:-no fault}, tools/tests.sh ended with $ended; it should end with $code and say \"$text\""
         exit 1
     fi
-    echo "gate: ${*:-no fault}: $code, $text"
+    echo "gate: ${*:-no fault}: as it should be"
 }
 
 expect 0 "3 passed"

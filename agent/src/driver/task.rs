@@ -379,6 +379,10 @@ impl Driver {
     }
 
     fn observed(&mut self, observation: Observation) {
+        if self.of_unknown_kind().is_some() {
+            // Before any step hears that it answers.
+            self.engine_changed();
+        }
         let is_well = self.heed_application(&observation);
         // One that leaves ends before its supervisor is told, which is not to start it again in that moment.
         let leaving = self.seen.record().and_then(|record| record.leaving.as_ref());

@@ -19,24 +19,31 @@ use crate::state::{File, Kept, StateFile};
 /// A process in the midst of an exec has no arguments for a moment.
 const EXEC_LOOKS: u32 = 1000;
 
-/// What the engine's process `pid` is. Reads /proc.
-pub fn kind_of(settings: &Settings, pid: u32) -> EngineKind {
+/// What the engine's process `pid` is; `None`: it is in the midst of an exec, ask again. Reads /proc.
+pub fn kind_of(settings: &Settings, pid: u32) -> Option<EngineKind> {
     if settings.engine.kind == EngineKind::NatsServer {
-        return EngineKind::NatsServer;
+        return Some(EngineKind::NatsServer);
     }
-    let config = settings.runtime_dir.join(nats_server::FILE_NAME);
+    kind_by(
+        &settings.runtime_dir.join(nats_server::FILE_NAME),
+        || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
+        || forest_core::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
+    )
+}
+
+fn kind_by(config: &Path, arguments: impl Fn() -> Vec<u8>, lives: impl Fn() -> bool) -> Option<EngineKind> {
     let config = config.as_os_str().as_encoded_bytes();
     for _ in 0..EXEC_LOOKS {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let line = arguments();
         if line.is_empty() {
             std::thread::yield_now();
             continue;
         }
         let is_plain = line.split(|byte| *byte == 0).any(|arg| arg == config);
-        return if is_plain { EngineKind::NatsServer } else { EngineKind::Nimsforest };
+        return Some(if is_plain { EngineKind::NatsServer } else { EngineKind::Nimsforest });
     }
-    // It is gone already.
-    EngineKind::NatsServer
+    // On a busy machine an exec outlasts any number of looks, and a guess would stand for the process's life.
+    (!lives()).then_some(EngineKind::NatsServer)
 }
 
 /// The version of the NATS server inside NimsForest's file.
@@ -166,9 +173,16 @@ mod tests {
     #[test]
     fn a_nats_servers_node_has_one_kind_alone() {
         let settings = Settings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
-        assert_eq!(kind_of(&settings, std::process::id()), EngineKind::NatsServer);
+        assert_eq!(kind_of(&settings, std::process::id()), Some(EngineKind::NatsServer));
         let text = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
         let settings = Settings::parse(text, Path::new("agent.yaml")).unwrap();
-        assert_eq!(kind_of(&settings, std::process::id()), EngineKind::Nimsforest);
+        assert_eq!(kind_of(&settings, std::process::id()), Some(EngineKind::Nimsforest));
+    }
+
+    #[test]
+    fn a_process_whose_exec_takes_long_is_not_guessed_at() {
+        let config = Path::new("/run/nats.conf");
+        assert_eq!(kind_by(config, Vec::new, || true), None);
+        assert_eq!(kind_by(config, Vec::new, || false), Some(EngineKind::NatsServer));
     }
 }

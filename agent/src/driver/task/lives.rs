@@ -16,16 +16,20 @@ impl Driver {
         self.seen.runs.map_or(self.settings.engine.kind, |(_, kind)| kind)
     }
 
+    /// The engine's process, while nobody knows whether it is NimsForest or the server in its place.
+    pub(super) fn of_unknown_kind(&self) -> Option<u32> {
+        self.seen.engine.pid.filter(|pid| self.seen.runs.is_none_or(|(known, _)| known != *pid))
+    }
+
     pub(super) fn follow_lives(&mut self, status: &ChildStatus) {
         let (pid, now) = (status.pid(), Instant::now());
-        let known = self.seen.runs.map(|(pid, _)| pid);
-        if let Some(pid) = pid.filter(|pid| known != Some(*pid)) {
-            self.seen.runs = Some((pid, plain::kind_of(&self.settings, pid)));
+        if let Some(pid) = self.of_unknown_kind() {
+            self.seen.runs = plain::kind_of(&self.settings, pid).map(|kind| (pid, kind));
         }
         if self.settings.engine.kind == EngineKind::NatsServer {
             return;
         }
-        let own = pid.filter(|_| self.running_kind() == EngineKind::Nimsforest);
+        let own = pid.filter(|pid| self.seen.runs == Some((*pid, EngineKind::Nimsforest)));
         if let Some(gone) = status.ended_once.filter(|gone| !self.seen.lives.knows(*gone)) {
             // One that ends at once has come and gone between two looks.
             self.seen.lives.lives(gone, Said::default(), now);

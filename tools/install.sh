@@ -114,6 +114,7 @@ debian_nats() {
 
 # Stores and groups changed with 2.10, and the tests need a server of before. Newer distributions have none.
 oldest_nats() {
+    command -v apt-get >/dev/null || return 0
     [ "$(.tools/nats-server-debian --version 2>/dev/null)" != "nats-server: v2.9.10" ] || return 0
     say "the tests need nats-server 2.9.10: taking it from Debian 12"
     command -v mmdebstrap >/dev/null || apt_install mmdebstrap

@@ -336,10 +336,11 @@ impl Driver {
     fn engine_changed(&mut self) {
         let status = self.engine.borrow_and_update().clone();
         let before = std::mem::replace(&mut self.seen.engine, ChildView::from(&status));
+        let ran = self.seen.runs;
         self.follow_lives(&status);
         let pid = status.pid();
         self.running.send_if_modified(|known| std::mem::replace(known, pid) != pid);
-        if before != self.seen.engine {
+        if before != self.seen.engine || ran != self.seen.runs {
             // Whoever asks it is to know at once.
             self.targets.send_replace(self.seen.clone());
             self.pass_at_once();

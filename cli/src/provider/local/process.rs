@@ -21,6 +21,8 @@ use super::layout::NodeDir;
 const CHILD_MARK: &[u8] = b"FOREST_AGENT_CHILD=";
 /// How often a process that is waited for is looked at.
 const LOOK: Duration = Duration::from_millis(50);
+/// How many milliseconds a process may be in the midst of an exec: few, but the machine may be a loaded one.
+const EXEC_LOOKS: u32 = 500;
 
 #[derive(Debug)]
 pub struct Process {
@@ -32,7 +34,7 @@ pub struct Process {
 pub fn agents(node: &NodeDir) -> Vec<Process> {
     let config = node.config();
     find(|pid| {
-        let arguments = read(pid, "cmdline");
+        let arguments = command_line(pid);
         let arguments: Vec<&[u8]> = arguments.split(|byte| *byte == 0).collect();
         arguments
             .windows(3)
@@ -45,7 +47,7 @@ pub fn agents(node: &NodeDir) -> Vec<Process> {
 pub fn commands(node: &NodeDir) -> Vec<Process> {
     let config = node.config();
     find(|pid| {
-        let arguments = read(pid, "cmdline");
+        let arguments = command_line(pid);
         let arguments: Vec<&[u8]> = arguments.split(|byte| *byte == 0).collect();
         let of_node = |two: &[&[u8]]| two == [b"--config".as_slice(), config.as_os_str().as_bytes()];
         arguments.windows(2).any(of_node) && !arguments.contains(&b"run".as_slice())
@@ -57,9 +59,11 @@ pub fn children(node: &NodeDir) -> Vec<Process> {
     let mut inside = node.path().as_os_str().as_bytes().to_owned();
     inside.push(b'/');
     find(|pid| {
+        // First, for it waits out an exec, in which the environment is empty too.
+        let arguments = command_line(pid);
         let environment = read(pid, "environ");
         environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(CHILD_MARK))
-            && (contains(&environment, &inside) || contains(&read(pid, "cmdline"), &inside))
+            && (contains(&environment, &inside) || contains(&arguments, &inside))
     })
 }
 
@@ -70,6 +74,24 @@ fn contains(text: &[u8], part: &[u8]) -> bool {
 /// A process that is gone, or not ours to look into, has nothing to read; nor has a zombie.
 fn read(pid: i32, file: &str) -> Vec<u8> {
     std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()
+}
+
+/// A process in the midst of an exec, as an agent is that goes over to a newer one, has no arguments for a moment.
+fn command_line(pid: i32) -> Vec<u8> {
+    // A kernel thread or a zombie, which has none for good, has no executable either.
+    after_exec(|| read(pid, "cmdline"), || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok())
+}
+
+#[expect(clippy::disallowed_methods, reason = "polling a condition, with a bound")]
+fn after_exec(mut look: impl FnMut() -> Vec<u8>, executes: impl Fn() -> bool) -> Vec<u8> {
+    for _ in 0..EXEC_LOOKS {
+        let arguments = look();
+        if !arguments.is_empty() || !executes() {
+            return arguments;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Vec::new()
 }
 
 fn find(is_it: impl Fn(i32) -> bool) -> Vec<Process> {
@@ -113,7 +135,7 @@ impl Process {
 
     /// Is `path` the name by which it was started?
     pub fn is_started_as(&self, path: &Path) -> bool {
-        read(self.pid, "cmdline").split(|byte| *byte == 0).next() == Some(path.as_os_str().as_bytes())
+        command_line(self.pid).split(|byte| *byte == 0).next() == Some(path.as_os_str().as_bytes())
     }
 
     /// Ends it.
@@ -152,6 +174,16 @@ mod tests {
 
     use super::super::layout::Layout;
     use super::*;
+
+    #[test]
+    fn an_exec_is_waited_out_and_a_zombie_is_not() {
+        let slow = || {
+            let mut looks = [&b""[..], b"", b"run"].into_iter();
+            move || looks.next().unwrap().to_vec()
+        };
+        assert_eq!(after_exec(slow(), || true), b"run");
+        assert_eq!(after_exec(slow(), || false), b"");
+    }
 
     #[tokio::test]
     async fn a_nodes_processes_are_found_ended_and_no_others() {

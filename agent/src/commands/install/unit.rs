@@ -166,7 +166,7 @@ mod tests {
         assert!(agent("registry: /var/tmp/r/registry.json\n").contains("\nPrivateTmp=no\n"));
     }
 
-    /// By the real systemd's word, where its tool is there.
+    /// By the real systemd's word, where its tool is there. `make vm VM=unit` asks in any case.
     #[test]
     fn the_agent_is_exposed_little() {
         let dir = tempfile::tempdir().unwrap();
@@ -176,8 +176,16 @@ mod tests {
             .args(["security", "--offline=true", "--no-pager"])
             .arg(&path)
             .output();
+        let output = match asked {
+            Err(err) if err.kind() == std::io::ErrorKind::NotFound => return,
+            asked => asked.unwrap(),
+        };
+        let complaint = String::from_utf8_lossy(&output.stderr);
         // Before systemd 250 it judged running units alone.
-        let Some(output) = asked.ok().filter(|output| output.status.success()) else { return };
+        if complaint.contains("--offline") {
+            return;
+        }
+        assert!(output.status.success(), "{complaint}");
         let text = String::from_utf8_lossy(&output.stdout);
         let verdict = text.lines().find(|line| line.contains("Overall exposure level")).unwrap();
         let level = verdict.split(": ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();

@@ -25,7 +25,6 @@ pub mod programs;
 pub mod readers;
 pub mod route;
 pub mod running;
-pub mod schema;
 pub mod screen;
 pub mod ssh;
 pub mod stand_in;

@@ -9,12 +9,13 @@ use std::time::Duration;
 use forest_tests::bounded;
 use forest_tests::node::{agent_binary, node};
 use forest_tests::running::HANG;
-use forest_tests::schema::check;
 use forest_tests::wait::{moment, until, until_value};
 use forest_tests::{http, nats, process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+
+use crate::schema::check;
 
 #[test]
 fn a_node_converges_with_every_server_there_is() {

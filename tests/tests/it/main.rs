@@ -59,6 +59,8 @@ mod register;
 #[cfg(test)]
 mod rogue;
 #[cfg(test)]
+mod schema;
+#[cfg(test)]
 mod share;
 #[cfg(test)]
 mod share_away;

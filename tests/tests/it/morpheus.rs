@@ -22,9 +22,11 @@ use forest_tests::node::built;
 use forest_tests::process::{self, signal};
 use forest_tests::terminal::Terminal;
 use forest_tests::wait::{random_moment, until, until_value};
-use forest_tests::{http, nats, schema};
+use forest_tests::{http, nats};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::schema;
 
 /// A laptop with a state directory of its own; dropped, nothing of it runs any more.
 struct Laptop {

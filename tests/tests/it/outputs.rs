@@ -5,10 +5,11 @@ use std::panic::catch_unwind;
 
 use forest_tests::nats;
 use forest_tests::node::{Node, node};
-use forest_tests::schema::check;
 use forest_tests::wait::{until, until_value};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+
+use crate::schema::check;
 
 /// What a command of the agent prints with `--json`.
 fn printed(node: &Node, args: &[&str]) -> Value {

@@ -9,7 +9,7 @@ use serde_json::Value;
 /// # Panics
 /// If it does not fit, with every place where; or if there is no such schema.
 #[track_caller]
-pub fn check(name: &str, value: &Value) {
+pub(crate) fn check(name: &str, value: &Value) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));
     let schema = std::fs::read(&path).unwrap_or_else(|err| panic!("{}: {err}", path.display()));
     let schema: Value = serde_json::from_slice(&schema).expect("a schema is JSON");

@@ -9,8 +9,9 @@ use forest_tests::cloud::Said;
 use forest_tests::cloud::laptop::agent;
 use forest_tests::nats;
 use forest_tests::programs::copy;
-use forest_tests::schema::check;
 use forest_tests::ssh::Machines;
+
+use crate::schema::check;
 
 fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten();

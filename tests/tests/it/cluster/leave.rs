@@ -12,13 +12,13 @@ use async_nats::jetstream::{consumer, stream};
 use forest_tests::client::{Client, Publisher, Reader, make};
 use forest_tests::nats;
 use forest_tests::node::Node;
-use forest_tests::schema::check as check_schema;
 use forest_tests::stored::numbers;
 use forest_tests::wait::{until, until_value};
 use serde_json::Value;
 
 use super::Forest;
 use super::growth::config;
+use crate::schema::check as check_schema;
 
 impl Forest {
     /// Lets node `index` leave, and takes it out of the list.

@@ -41,7 +41,7 @@ fn who_lost_his_disk_joins_empty_once_a_person_says_so() {
 
         let output = node.run(&["restart", "--accept-empty-store", "--json"]);
         let told: Value = serde_json::from_slice(&output.stdout).unwrap();
-        forest_tests::schema::check("restart", &told);
+        crate::schema::check("restart", &told);
         assert_eq!(told["lost"], json!(["ORDERS"]), "{}", String::from_utf8_lossy(&output.stderr));
         forest.until_well();
         assert_eq!(messages(&forest.nodes[at], "ORDERS"), 0);

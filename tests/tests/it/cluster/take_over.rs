@@ -13,7 +13,6 @@ use forest_tests::client::{Client, existing, make};
 use forest_tests::nats;
 use forest_tests::node::{Node, node};
 use forest_tests::running::Running;
-use forest_tests::schema::check as check_schema;
 use forest_tests::wait::{moment, until, until_value};
 use futures::StreamExt;
 use rand::rngs::StdRng;
@@ -24,6 +23,7 @@ use tokio::io::AsyncReadExt;
 
 use super::Forest;
 use super::chaos::rounds;
+use crate::schema::check as check_schema;
 use crate::versions::{MESSAGES, compressed, newest_and_oldest};
 
 /// A server as somebody ran it before there was a forest, on the node's store and at its address.

@@ -5,11 +5,11 @@ use std::fs;
 use forest_tests::http;
 use forest_tests::lab::Reach;
 use forest_tests::node::built;
-use forest_tests::schema::check;
 use forest_tests::wait::until_value;
 use serde_json::Value;
 
 use super::Scene;
+use crate::schema::check;
 
 #[test]
 fn monitoring_is_for_the_peers_and_growing_loses_nothing() {

@@ -15,10 +15,11 @@ mod upgrade;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 
 use forest_tests::cloud::{Behind, Canned, Cloud, Laptop};
 use serde_json::Value;
+
+use crate::schema::check as fits;
 
 /// A cloud whose nodes say that all is well, and a laptop.
 fn well() -> (Cloud, Laptop) {
@@ -99,15 +100,4 @@ fn all_is_there_once(cloud: &Cloud, nodes: usize) {
 /// The names of the nodes of a report.
 fn names(report: &Value) -> Vec<&str> {
     report["nodes"].as_array().unwrap().iter().map(|node| node["node_id"].as_str().unwrap()).collect()
-}
-
-/// Checks `value` against docs/schemas/NAME.json.
-#[track_caller]
-fn fits(name: &str, value: &Value) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));
-    let schema: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    let validator = jsonschema::validator_for(&schema).unwrap();
-    let errors: Vec<String> =
-        validator.iter_errors(value).map(|err| format!("{}: {err}", err.instance_path())).collect();
-    assert_eq!(errors, [""; 0], "{name}: {value:#}");
 }

@@ -13,7 +13,7 @@ use forest_tests::client::{Client, Publisher, make};
 use forest_tests::process::signal;
 use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until, until_value};
-use forest_tests::{http, nats, schema};
+use forest_tests::{http, nats};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use super::{Laptop, names};
 use crate::cluster::chaos::{rounds, rounds_with};
+use crate::schema;
 use crate::versions::{MESSAGES, compressed, messages, newest_and_oldest};
 
 impl Laptop {

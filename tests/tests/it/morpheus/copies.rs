@@ -3,15 +3,16 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use forest_tests::nats;
 use forest_tests::node::agent_binary;
 use forest_tests::process::signal;
 use forest_tests::programs::copy;
 use forest_tests::wait::until;
-use forest_tests::{nats, schema};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Laptop, names};
+use crate::schema;
 
 /// A clone with both programs in it.
 fn clone(laptop: &Laptop) -> (PathBuf, [PathBuf; 2]) {

@@ -6,13 +6,13 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 
 use forest_tests::process::signal;
-use forest_tests::schema;
 use forest_tests::wait::until_value;
 use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::Laptop;
+use crate::schema;
 
 /// What is found, once something is, and the same a moment later.
 #[track_caller]

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use forest_tests::node::{agent_binary, built};
 use forest_tests::process::signal;
-use forest_tests::schema::check;
 use forest_tests::screen;
 use forest_tests::terminal::Terminal;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Laptop, names};
+use crate::schema::check;
 
 const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
 

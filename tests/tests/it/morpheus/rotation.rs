@@ -14,7 +14,6 @@ use forest_core::secrets::rotation::Stage;
 use forest_core::secrets::{Credentials, Record, Secrets};
 use forest_tests::client::{Client, Published, Publisher, make};
 use forest_tests::process::signal;
-use forest_tests::schema::check;
 use forest_tests::traces::files_with;
 use forest_tests::wait::{moment, rounds, until};
 use forest_tests::{http, nats, route};
@@ -23,6 +22,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::Laptop;
+use crate::schema::check;
 
 /// As long as NATS clients usually wait for an acknowledgement.
 const PATIENCE: Duration = Duration::from_secs(5);

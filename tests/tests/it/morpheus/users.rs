@@ -9,9 +9,9 @@ use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message};
 use forest_tests::client::Client as Local;
 use forest_tests::client::make;
+use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::until;
-use forest_tests::{nats, schema};
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -19,6 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::{Laptop, names};
+use crate::schema;
 
 const PATIENCE: Duration = forest_tests::wait::PATIENCE;
 

@@ -7,13 +7,14 @@ use std::path::Path;
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{Client, make, put};
 use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::process;
 use forest_tests::wait::{until, until_value};
-use forest_tests::{process, schema};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::takeover::{HOSTS, active, power_off, until_whole, until_written_down};
+use crate::schema;
 
 /// What `forest-agent` on host `n` says to these arguments, and whether it succeeds.
 fn run(forest: &Forest, n: usize, args: &[&str]) -> (bool, Value) {

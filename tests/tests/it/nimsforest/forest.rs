@@ -81,7 +81,7 @@ fn off_the_witness(client: &Client, name: &str, count: usize) {
 fn tells_of_all(forest: &Forest, n: usize) {
     let whole =
         until_value("one tells of all", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
-    forest_tests::schema::check("forest", &whole);
+    crate::schema::check("forest", &whole);
     assert_eq!(whole["silent"].as_array().map(Vec::len), Some(0), "{whole:#}");
     assert_eq!(whole["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{whole:#}");
 }

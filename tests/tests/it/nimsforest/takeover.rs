@@ -7,10 +7,12 @@ use forest_agent::testing::nimsforest::claim::ledger::STREAM;
 use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
 use forest_tests::client::put;
 use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::process;
 use forest_tests::wait::{until, until_value};
-use forest_tests::{process, schema};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::schema;
 
 pub(super) const HOSTS: [usize; 3] = [1, 2, 3];
 /// A claim that nobody could renew for so long goes to another node.

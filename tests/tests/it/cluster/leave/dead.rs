@@ -55,7 +55,7 @@ fn two_nodes_whose_founder_is_dead_with_the_witness_are_rescued() {
         forest.until_well();
         let all: HashSet<u64> = (1..=MESSAGES).collect();
         let told: serde_json::Value = serde_json::from_str(&told).unwrap();
-        forest_tests::schema::check("forget", &told);
+        crate::schema::check("forget", &told);
         // An old server does not go on with half of a stream's replicas: what there is of it is left as it is.
         let old = told["rescued"] == "stand_in";
         let leaderless = if old { serde_json::json!(["ours"]) } else { serde_json::json!([]) };

@@ -2,12 +2,12 @@
 
 use forest_tests::client::{Client, make};
 use forest_tests::nats;
-use forest_tests::schema::check as check_schema;
 use forest_tests::stored::numbers;
 use serde_json::Value;
 
 use super::super::Forest;
 use super::super::growth::config;
+use crate::schema::check as check_schema;
 
 impl Forest {
     /// Brings node `index` back by the one command for it.

@@ -17,7 +17,7 @@ PROGRAMS = $(NATS) FOREST_TEST_PROGRAMS="$(CURDIR)/target/$(BUILT)"
 $(if $(filter command line,$(origin FLOW)),$(error FLOW would choose nothing, and all would run; say FLOWS="$(FLOW)"))
 
 # What runs when, and how many at once: .config/nextest.toml.
-NEXTEST = $$(ls -d .tools/cargo-nextest-*) nextest run --workspace --locked
+NEXTEST = tools/nextest.py run --workspace --locked
 
 .PHONY: help demo dist installed fresh newcomer test webdav forests hunt chaos leave versions lint fmt doc deny bench cloud fuzz tools test-tools \
 	build-tools programs alerts manual book pictures vm vm-tools

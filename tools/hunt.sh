@@ -13,4 +13,4 @@ for _ in $(seq "${BURNERS:-4}"); do
     sh -c 'while :; do :; done' &
     burning="$burning $!"
 done
-"$(echo .tools/cargo-nextest-*)" nextest run --workspace --locked --profile hunt --stress-count "${ROUNDS:-20}" "$@"
+tools/nextest.py run --workspace --locked --profile hunt --stress-count "${ROUNDS:-20}" "$@"

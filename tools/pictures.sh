@@ -36,10 +36,9 @@ picture() { python3 tools/terminal.py "$2" 100 >"$pictures/$1.svg"; }
 
 morpheus plant local medium --name grove --engine-binary "$(ls -d "$PWD"/.tools/between/nats-server-2.12*)"
 page=$(morpheus open grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["url"])')
-nextest=$(ls -d .tools/cargo-nextest-*)
-FOREST_PAGE="$dir/fifty.html" "$nextest" nextest run --workspace --cargo-quiet fifty_nodes >&2
+FOREST_PAGE="$dir/fifty.html" tools/nextest.py run --workspace --cargo-quiet fifty_nodes >&2
 FOREST_TEST_NATS=$(ls -d "$PWD"/.tools/nats-server-* | paste -sd:) FOREST_PAGE="$dir/hung.html" \
-    "$nextest" nextest run --workspace --cargo-quiet --profile forests a_share_that_hangs >&2
+    tools/nextest.py run --workspace --cargo-quiet --profile forests a_share_that_hangs >&2
 at new-session -d -x 100 -y 24 "morpheus watch grove"
 # Not itself, which has the pattern among its words.
 chill="for pid in \$(pgrep -f '$dir/.*/grove-node-[3]/'); do kill -9 \$pid; done"

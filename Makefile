@@ -51,7 +51,7 @@ webdav: test-tools ## eight writers at each door of one directory, on WebDAV ser
 forests: test-tools programs ## growing, founding, leaving, hosts in namespaces, morpheus (FLOWS="PART…": those that bear it in their names)
 	$(PROGRAMS) tools/tests.sh forests $(FLOWS)
 
-hunt: test-tools programs ## tests played twenty times beside four processes that burn the processors (FLOWS="PART…"; BUILT=debug for those of make test)
+hunt: test-tools programs ## tests played ROUNDS=20 times beside BURNERS=4 busy processes (FLOWS="PART…", else all, for hours; BUILT=debug for those of make test)
 	$(PROGRAMS) tools/hunt.sh $(FLOWS)
 
 # The long forms say what they saw.

@@ -9,7 +9,7 @@ mkdir "$dir/tools" "$dir/tests" "$dir/.config"
 cp tools/tests.sh tools/nextest.py "$dir/tools"
 ln -s "$PWD/.tools" "$dir/.tools"
 cd "$dir"
-unset CARGO_TARGET_DIR NEXTEST_TEST_THREADS
+unset CARGO_TARGET_DIR NEXTEST_TEST_THREADS FLOWS
 
 printf '[package]\nname = "forest-tests"\nedition = "2021"\n' >Cargo.toml
 cat >.config/nextest.toml <<'EOF'
@@ -51,17 +51,20 @@ expect() {
     rm -rf told
     mkdir told
     for fault in "$@"; do touch "told/$fault"; done
-    CARGO_TERM_COLOR=never tools/tests.sh "$profile" >said 2>&1 || ended=$?
+    CARGO_TERM_COLOR=never tools/tests.sh "$profile" ${FLOWS:-} >said 2>&1 || ended=$?
     if [ "$ended" != "$code" ] || ! grep -qF "$text" said; then
         cat said
         echo "gate: with ${*:-no fault}, tools/tests.sh $profile ended with $ended; it should end with $code and say \"$text\""
         exit 1
     fi
-    echo "gate: $profile, ${*:-no fault}: as it should be"
+    echo "gate: $profile${FLOWS:+ $FLOWS}, ${*:-no fault}: as it should be"
 }
 
 expect default 0 "2 passed"
 expect default 100 "make test FLOWS=first" first.once
+FLOWS=third
+expect default 4 'no test of `make test` has such a name'
+unset FLOWS
 expect forests 0 "flaky: first" first.once
 expect forests 100 "make forests FLOWS=second" first.once second.always
 expect forests 100 "only 1 of 2 tests ran" first.interrupts second.always

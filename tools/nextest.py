@@ -46,6 +46,9 @@ def main():
         sys.exit("nextest: it is not in .tools; run: make test-tools")
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    if os.environ.get("TERM") == "dumb":
+        # Its bar is not drawn there, and the results vanish with it.
+        os.environ.setdefault("NEXTEST_SHOW_PROGRESS", "counter")
     nextest = subprocess.Popen([program, "nextest", *sys.argv[1:]], close_fds=False)
     # The terminal tells nextest itself of these.
     for told in (signal.SIGINT, signal.SIGQUIT):

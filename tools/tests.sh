@@ -14,6 +14,10 @@ report=target/nextest/$profile/junit.xml
 rm -f "$report"
 ended=0
 tools/nextest.py run --workspace --locked --profile "$profile" "$@" || ended=$?
+if [ "$ended" = 4 ]; then
+    echo "no test of \`make $goal\` has such a name; flows of whole forests are in \`make forests\`, all others in \`make test\`"
+    echo "to see its names: tools/nextest.py list --workspace --profile $profile"
+fi
 # 100: tests failed. Anything else is no matter of a test.
 [ "$ended" = 100 ] || exit "$ended"
 

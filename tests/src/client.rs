@@ -249,9 +249,10 @@ async fn take_some(
     while let Some(message) = messages.next().await {
         let message = message?;
         let number = std::str::from_utf8(&message.payload)?.parse()?;
-        // Before it is noted: where the answer to that is lost, the server gives it to nobody again.
+        // Noted first: once it is acknowledged, the server gives it to nobody again.
         taken.lock().unwrap_or_else(PoisonError::into_inner).insert(number);
-        message.double_ack().await?;
+        // Not waited for: at a round trip each, a reader that is behind a publisher hardly gains on it.
+        message.ack().await?;
     }
     Ok(())
 }

@@ -467,7 +467,9 @@ impl Node {
     #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
     fn explain(&self) {
         let log = self.log();
-        let tail: Vec<_> = log.lines().rev().take(40).collect();
+        // Beside a dead node these come four a second, and would be all there is.
+        let is_news = |line: &&str| !line.contains("Error trying to connect to route");
+        let tail: Vec<_> = log.lines().rev().filter(is_news).take(60).collect();
         let tail = tail.into_iter().rev().collect::<Vec<_>>().join("\n");
         eprintln!("--- {}: health {:#}\n--- its agent's last lines:\n{tail}", self.id, self.health());
     }

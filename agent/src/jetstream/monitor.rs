@@ -271,7 +271,8 @@ impl Route {
 /// Have the servers monitored at these addresses caught up? To be asked before a stream gets a copy more: the leader calls
 /// a server that comes back current as soon as it has heard of it, when it may still have the log of a copy that it lost
 /// meanwhile. As the group's name stays the same, it goes on with that, refuses its vote, and with one server more away
-/// nobody leads the stream (measured with 2.12.8).
+/// nobody leads the stream (measured with 2.12.8). This closes the usual gap, not every one: some keep such a log though
+/// they have caught up (docs/limits.md).
 ///
 /// # Errors
 /// Which has not, or does not answer.

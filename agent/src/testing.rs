@@ -43,6 +43,9 @@ pub mod jetstream {
     pub mod monitor {
         pub use crate::jetstream::monitor::{all_have_caught_up, install_crypto};
     }
+    pub mod removal {
+        pub use crate::jetstream::removal::Remover;
+    }
     pub mod streams {
         pub use crate::jetstream::streams::Stream;
     }

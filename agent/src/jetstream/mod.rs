@@ -6,6 +6,7 @@ pub mod client;
 mod hedge;
 pub mod holdings;
 pub mod monitor;
+pub mod removal;
 pub mod signs;
 pub mod strays;
 pub mod streams;

@@ -127,7 +127,7 @@ pub async fn step_down_for(api: &Api, tag: &str, deadline: Duration) -> Result<(
 
 /// Takes the server `name` out of the meta group. A live one's JetStream is disabled by it. One that is not in it
 /// any more is as it should be.
-pub async fn remove(api: &Api, name: &str, deadline: Duration) -> Result<(), Unanswered> {
+pub(super) async fn remove(api: &Api, name: &str, deadline: Duration) -> Result<(), Unanswered> {
     let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
     match api.request("$JS.API.SERVER.REMOVE", body.into(), deadline).await {
         Err(err) if err.why.contains(NOT_A_MEMBER) => Ok(()),

@@ -26,7 +26,7 @@ use crate::engine::store;
 use crate::fault::Fault;
 use crate::jetstream::client::Link;
 use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::sys;
+use crate::jetstream::removal::Remover;
 use crate::nimsforest::streams;
 use crate::node::{Seen, SysAt};
 use crate::settings::{EngineKind, Settings};
@@ -48,6 +48,7 @@ pub struct LeaveStep {
     keeper: SecretsKeeper,
     file: IntentFile,
     link: Arc<Mutex<Link>>,
+    remover: Remover,
     mover: Arc<Mutex<Mover>>,
     /// Since when those who stay would be too few.
     too_few: Arc<std::sync::Mutex<Option<Instant>>>,
@@ -80,7 +81,7 @@ impl LeaveStep {
         let is_nimsforest = settings.engine.kind == EngineKind::Nimsforest;
         let mover = Mover::beside(if is_nimsforest { &streams::KEPT } else { &[] });
         let mover = Arc::new(Mutex::new(mover));
-        Self { settings, registrar, keeper, file, link, mover, too_few }
+        Self { settings, registrar, keeper, file, link, remover: Remover::default(), mover, too_few }
     }
 
     fn due(&self, seen: &Seen) -> Due {
@@ -184,7 +185,8 @@ impl LeaveStep {
                     .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no server here takes orders"))?;
                 let failed = |err: Unanswered| Fault::new(Reason::Leaving, err.to_string());
                 let api = self.link.lock().await.to(at, Some(&sys), ORDER).await.map_err(failed)?;
-                sys::remove(&api, &name, ORDER).await.map_err(failed)?;
+                let leader = seen.view.group.as_ref().map_or("", |group| &group.leader);
+                self.remover.remove(&api, &name, leader, ORDER).await.map_err(failed)?;
                 Ok(format!("{name} is taken out of the meta group"))
             }
             Next::Bury(gone) => {

@@ -32,6 +32,7 @@ use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::jetstream::client::{Api, Link};
 use crate::jetstream::monitor::Unanswered;
+use crate::jetstream::removal::Remover;
 use crate::jetstream::strays::{self, Stray};
 use crate::nimsforest::streams::KEPT;
 use crate::node::{ChildName, Fact, Ruling, Seen, SysAt, Wants};
@@ -55,6 +56,7 @@ pub struct WitnessStep {
     /// What was asked of the supervisor last.
     asked: Arc<Mutex<Option<Want>>>,
     link: Arc<AsyncMutex<Link>>,
+    remover: Remover,
 }
 
 /// What the step comes to.
@@ -75,10 +77,10 @@ impl WitnessStep {
         wants: Wants,
         versions: &Versions,
     ) -> Self {
-        let (asked, link) = (Arc::default(), Arc::default());
+        let (asked, link, remover) = (Arc::default(), Arc::default(), Remover::default());
         let companion = Companion::new(Arc::clone(&settings), program.path.clone(), wants.clone());
         let versions = versions.clone();
-        Self { settings, program, keeper, certificates, wants, companion, versions, asked, link }
+        Self { settings, program, keeper, certificates, wants, companion, versions, asked, link, remover }
     }
 
     fn asked(&self) -> Option<Want> {

@@ -47,6 +47,8 @@ mod network;
 #[cfg(test)]
 mod nimsforest;
 #[cfg(test)]
+mod orders;
+#[cfg(test)]
 mod outputs;
 #[cfg(test)]
 mod ownership;

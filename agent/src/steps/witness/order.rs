@@ -16,6 +16,7 @@ use crate::cluster::situation::Situation;
 use crate::fault::Fault;
 use crate::jetstream::client::Api;
 use crate::jetstream::monitor::Unanswered;
+use crate::jetstream::removal::Remover;
 use crate::jetstream::sys;
 use crate::node::{Seen, SysAt};
 use crate::settings::EngineKind;
@@ -38,7 +39,7 @@ impl WitnessStep {
             return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets went away"));
         };
         let asked = (situation.nodes.clone(), record);
-        let give = |api: Api| order.give(api, name.to_owned(), asked.clone()).boxed();
+        let give = |api: Api| order.give(api, name.to_owned(), asked.clone(), self.remover.clone()).boxed();
         let by = if let Some(SysAt { at, sys, .. }) = SysAt::of(&self.settings, seen) {
             let mut link = self.link.lock().await;
             let api = link.to(at, Some(&sys), ORDER).await.map_err(failed)?;
@@ -78,6 +79,7 @@ impl Order {
         api: Api,
         name: String,
         (nodes, record): (BTreeSet<String>, Record),
+        remover: Remover,
     ) -> Result<(), Unanswered> {
         let refused = |why: &str| Unanswered { what: format!("taking {name} out"), why: why.to_owned() };
         match self {
@@ -98,7 +100,7 @@ impl Order {
                 Some(group) if group.has_current(&name) && !is_kept(&record, &name) => {
                     Err(refused("it lives"))
                 }
-                Some(_) => sys::remove(&api, &name, ORDER).await,
+                Some(group) => remover.remove(&api, &name, &group.leader, ORDER).await,
             },
         }
     }

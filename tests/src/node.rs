@@ -467,10 +467,14 @@ impl Node {
     #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
     fn explain(&self) {
         let log = self.log();
-        // Beside a dead node these come four a second, and would be all there is.
-        let is_news = |line: &&str| !line.contains("Error trying to connect to route");
-        let tail: Vec<_> = log.lines().rev().filter(is_news).take(60).collect();
-        let tail = tail.into_iter().rev().collect::<Vec<_>>().join("\n");
+        // These come by the dozen at each start, or beside a dead node, and would be all there is.
+        let chatter = ["connect to route", "Route connection", "Router connection", "Healthcheck failed"];
+        let is_news = |line: &&str| !chatter.iter().any(|words| line.contains(words));
+        // A server says forty lines as it starts: what went wrong before that is worth more.
+        let is_routine = |line: &str| line.contains("[INF]") && !line.contains("leader");
+        let news = log.lines().rev().filter(is_news).enumerate();
+        let tail: Vec<_> = news.filter(|(age, line)| *age < 30 || !is_routine(line)).take(200).collect();
+        let tail = tail.into_iter().rev().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
         eprintln!("--- {}: health {:#}\n--- its agent's last lines:\n{tail}", self.id, self.health());
     }
 }

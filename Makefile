@@ -58,7 +58,7 @@ hunt: test-tools programs ## tests played ROUNDS=20 times beside BURNERS=4 busy 
 ALOUD = --profile long --success-output immediate
 CHAOS = cluster::chaos cluster::renewal that_is_killed killed_at_any_moment nimsforest::restarts nimsforest::chaos
 chaos: test-tools programs ## twenty forests planted at one moment, fifty that grow, thirty each that shrink, are taken over, upgraded: under kill -9; NimsForest ended twenty times each way
-	$(PROGRAMS) FOREST_CHAOS=long $(NEXTEST) $(ALOUD) $(CHAOS)
+	$(PROGRAMS) FOREST_CHAOS=long $(NEXTEST) $(ALOUD) --run-ignored all $(CHAOS)
 
 leave: test-tools programs ## forests that get smaller: under load, killed, after a death (minutes each)
 	$(PROGRAMS) $(NEXTEST) $(ALOUD) --run-ignored all cluster::leave

@@ -13,4 +13,6 @@ for _ in $(seq "${BURNERS:-4}"); do
     sh -c 'while :; do :; done' &
     burning="$burning $!"
 done
+# Who names tests means those of the other targets too.
+[ $# -eq 0 ] || set -- --run-ignored all "$@"
 tools/nextest.py run --workspace --locked --profile hunt --stress-count "${ROUNDS:-20}" "$@"

@@ -64,7 +64,8 @@ for suite in "$@"; do
     trap 'rm -rf --one-file-system "$root"' EXIT
     trap 'exit 130' INT TERM
     echo "fresh: $suite in $root"
-    mmdebstrap --quiet --variant=minbase --include=$packages "$suite" "$root"
+    # What it mounts ends with it, also where it is killed.
+    unshare --mount mmdebstrap --quiet --variant=minbase --include=$packages "$suite" "$root"
     # Whoever is behind a proxy with a certificate of its own trusts it in there too.
     cp "$certificates" "$root$certificates"
     cp -L /etc/resolv.conf "$root/etc/resolv.conf"

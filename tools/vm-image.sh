@@ -88,7 +88,8 @@ guest() {
 }
 
 cc -O2 -Wall -shared -fPIC -o "$tmp/xstate.so" tools/uml-xstate.c
-mmdebstrap --quiet --variant=minbase --include="$PACKAGES" --skip=cleanup/apt/lists bookworm "$root" >&2
+# It mounts this machine's /dev/shm in there. Left behind by a kill, that would be emptied with the directory.
+unshare --mount mmdebstrap --quiet --variant=minbase --include="$PACKAGES" --skip=cleanup/apt/lists bookworm "$root" >&2
 certificate
 classic
 guest

@@ -38,7 +38,7 @@ pub mod fault {
 }
 pub mod jetstream {
     pub mod client {
-        pub use crate::jetstream::client::Api;
+        pub use crate::jetstream::client::{Api, Link};
     }
     pub mod monitor {
         pub use crate::jetstream::monitor::{all_have_caught_up, install_crypto};

@@ -23,6 +23,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const FOREVER: Duration = Duration::from_hours(24 * 365);
 /// How long a subscription at another server may take to be known at this one, and how often that is tried.
 const PROPAGATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+/// A [`Link`] is made anew for silence at most so often: without a leader nobody is answered.
+const ANEW: Duration = Duration::from_secs(10);
 const NO_RESPONDERS: &str = "nobody listens there (no responders)";
 
 /// Why a question has no answer.
@@ -39,6 +41,8 @@ pub struct Api {
     at: SocketAddr,
     /// Of all who have it.
     _owners: Arc<()>,
+    /// A question has timed out.
+    met_silence: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,7 +90,7 @@ impl Api {
             .max_reconnects(None)
             .reconnect_delay_callback(delay);
         match timeout(deadline, options.connect(format!("nats://{at}"))).await {
-            Ok(Ok(client)) => Ok(Self { client, at, _owners: owners }),
+            Ok(Ok(client)) => Ok(Self { client, at, _owners: owners, met_silence: Arc::default() }),
             Ok(Err(err)) => Err(unconnected(at, chain(&err))),
             Err(_) => Err(unconnected(at, format!("no answer within {deadline:?}"))),
         }
@@ -175,7 +179,10 @@ impl Api {
         deadline: Duration,
     ) -> Result<Result<Value, Silence>, Unanswered> {
         let message = match timeout(deadline, self.client.request(subject.to_owned(), payload)).await {
-            Err(_) => return Ok(Err(Silence::TimedOut)),
+            Err(_) => {
+                self.met_silence.store(true, Ordering::Relaxed);
+                return Ok(Err(Silence::TimedOut));
+            }
             Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
                 return Ok(Err(Silence::NoResponders));
             }
@@ -197,13 +204,20 @@ impl Api {
 }
 
 /// One long-lived connection, replaced where the server is elsewhere or the user another.
+///
+/// Also after a question that nobody answered. nats-server 2.9.10 drops a subscription that comes by a route while it
+/// reloads (`Unknown account … for remote subject`), and no answer of that server reaches this connection ever after.
 #[derive(Debug, Default)]
-pub struct Link(Option<(SocketAddr, Option<Credentials>, Api)>);
+pub struct Link {
+    known: Option<(SocketAddr, Option<Credentials>, Api)>,
+    /// When it was last made anew for silence, or that was tried.
+    renewed: Option<Instant>,
+}
 
 impl Link {
     /// Lets go of a connection by other credentials than these: it would try them for ever.
     pub fn forget_others(&mut self, user: &Credentials) {
-        self.0.take_if(|(_, known, _)| known.as_ref() != Some(user));
+        self.known.take_if(|(_, known, _)| known.as_ref() != Some(user));
     }
 
     /// The connection to the server at `at`, as `user` or without a name.
@@ -213,17 +227,25 @@ impl Link {
         user: Option<&Credentials>,
         deadline: Duration,
     ) -> Result<Api, Unanswered> {
-        if let Some((_, _, api)) = self.0.as_ref().filter(|known| (known.0, known.1.as_ref()) == (at, user)) {
-            return match api.client.connection_state() {
-                State::Connected => Ok(api.clone()),
-                State::Pending | State::Disconnected => {
-                    Err(unconnected(api.at, "not connected; reconnecting".to_owned()))
+        if let Some((_, _, api)) =
+            self.known.as_mut().filter(|known| (known.0, known.1.as_ref()) == (at, user))
+        {
+            if api.client.connection_state() != State::Connected {
+                return Err(unconnected(api.at, "not connected; reconnecting".to_owned()));
+            }
+            let may_renew = self.renewed.is_none_or(|renewed| renewed.elapsed() >= ANEW);
+            if may_renew && api.met_silence.swap(false, Ordering::Relaxed) {
+                self.renewed = Some(Instant::now());
+                // A lame duck takes no new client, and serves those that it has.
+                if let Ok(new) = Api::connect_as(at, user, deadline).await {
+                    *api = new;
                 }
-            };
+            }
+            return Ok(api.clone());
         }
-        self.0 = None;
+        self.known = None;
         let api = Api::connect_as(at, user, deadline).await?;
-        self.0 = Some((at, user.cloned(), api.clone()));
+        self.known = Some((at, user.cloned(), api.clone()));
         Ok(api)
     }
 }

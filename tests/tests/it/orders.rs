@@ -1,11 +1,11 @@
-//! What the agent does where the meta leader refuses to take a server out. A real leader comes to that by a race that
-//! cannot be had on demand, so a client of a real server answers in its place, in the words that nats-server 2.12.8 used.
+//! What the agent does where the meta leader refuses to take a server out, or is silent. A real leader comes to either by
+//! a race that cannot be had on demand, so a client of a real server stands in its place, with the words of 2.12.8.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_agent::testing::child::Command;
-use forest_agent::testing::jetstream::client::Api;
+use forest_agent::testing::jetstream::client::{Api, Link};
 use forest_agent::testing::jetstream::removal::Remover;
 use forest_tests::running::Running;
 use forest_tests::wait::PATIENCE;
@@ -16,6 +16,22 @@ use tokio::time::{sleep, timeout};
 
 const REMOVE: &str = "$JS.API.SERVER.REMOVE";
 const STEP_DOWN: &str = "$JS.API.META.LEADER.STEPDOWN";
+
+struct Server {
+    at: SocketAddr,
+    _own: (Running, ports::Port, tempfile::TempDir),
+}
+
+impl Server {
+    /// One that takes so many clients.
+    fn start(clients: usize) -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), ports::claim());
+        let (at, config) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
+        std::fs::write(&config, format!("listen: \"{at}\"\nmax_connections: {clients}\n")).unwrap();
+        let command = Command::new(nats::between()).args(["-c".as_ref(), config.as_os_str()]);
+        Self { at, _own: (Running::start(&command, &dir.path().join("log")).unwrap(), port, dir) }
+    }
+}
 
 async fn connect(at: SocketAddr) -> Api {
     let tries = async {
@@ -31,11 +47,8 @@ async fn connect(at: SocketAddr) -> Api {
 
 /// Tries twice, with no patience, to have a server taken out by a leader that refuses in these words: the second error, and what the leader was asked.
 async fn remove(words: &str) -> (String, Vec<String>) {
-    let (dir, port) = (tempfile::tempdir().unwrap(), ports::claim());
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port.number));
-    let command = Command::new(nats::between()).args(["-a", "127.0.0.1", "-p", &at.port().to_string()]);
-    let _server = Running::start(&command, &dir.path().join("log")).unwrap();
-    let api = connect(at).await;
+    let server = Server::start(10);
+    let api = connect(server.at).await;
     let mut orders = api.client().subscribe("$JS.API.>").await.unwrap();
     let mut asked = Vec::new();
     let leads = async {
@@ -71,4 +84,27 @@ async fn any_other_refusal_is_told_and_the_leader_stays() {
     let (error, asked) = remove("JetStream system temporarily unavailable").await;
     assert_eq!(asked, [REMOVE, REMOVE]);
     assert!(error.contains("temporarily unavailable"), "{error}");
+}
+
+/// Is a link another connection after a question that nobody answered, at a server that takes so many clients?
+async fn is_another_after_silence(clients: usize) -> bool {
+    let (server, mut link) = (Server::start(clients), Link::default());
+    let _first = connect(server.at).await;
+    let id = |api: &Api| api.client().server_info().client_id;
+    let api = link.to(server.at, None, PATIENCE).await.unwrap();
+    // That nobody listens is an answer.
+    assert_eq!(api.heard(REMOVE, "".into(), PATIENCE).await.unwrap(), None);
+    assert_eq!(id(&link.to(server.at, None, PATIENCE).await.unwrap()), id(&api));
+
+    let _silent = api.client().subscribe(REMOVE).await.unwrap();
+    assert_eq!(api.heard(REMOVE, "".into(), Duration::from_millis(50)).await.unwrap(), None);
+    let next = link.to(server.at, None, PATIENCE).await.unwrap();
+    next.round_trip(PATIENCE).await.unwrap();
+    id(&next) != id(&api)
+}
+
+#[tokio::test]
+async fn a_connection_that_met_silence_is_replaced_where_the_server_takes_another() {
+    assert!(is_another_after_silence(3).await);
+    assert!(!is_another_after_silence(2).await);
 }

@@ -15,6 +15,7 @@ pub mod hangfs;
 pub mod hetzner;
 pub mod http;
 pub mod lab;
+pub mod logs;
 pub mod nats;
 pub mod nimsforest;
 pub mod node;

@@ -466,15 +466,7 @@ impl Node {
     /// What a person would look at first, printed where a test fails.
     #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
     fn explain(&self) {
-        let log = self.log();
-        // These come by the dozen at each start, or beside a dead node, and would be all there is.
-        let chatter = ["connect to route", "Route connection", "Router connection", "Healthcheck failed"];
-        let is_news = |line: &&str| !chatter.iter().any(|words| line.contains(words));
-        // A server says forty lines as it starts: what went wrong before that is worth more.
-        let is_routine = |line: &str| line.contains("[INF]") && !line.contains("leader");
-        let news = log.lines().rev().filter(is_news).enumerate();
-        let tail: Vec<_> = news.filter(|(age, line)| *age < 30 || !is_routine(line)).take(200).collect();
-        let tail = tail.into_iter().rev().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+        let tail = crate::logs::news(&self.log());
         eprintln!("--- {}: health {:#}\n--- its agent's last lines:\n{tail}", self.id, self.health());
     }
 }

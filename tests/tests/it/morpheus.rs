@@ -22,7 +22,7 @@ use forest_tests::node::built;
 use forest_tests::process::{self, signal};
 use forest_tests::terminal::Terminal;
 use forest_tests::wait::{random_moment, until, until_value};
-use forest_tests::{http, nats};
+use forest_tests::{http, logs, nats};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -138,6 +138,22 @@ impl Drop for Laptop {
     fn drop(&mut self) {
         for (pid, _) in self.processes() {
             signal(pid, Signal::KILL);
+        }
+        if std::thread::panicking() {
+            explain(self.state.path());
+        }
+    }
+}
+
+/// Prints what the agents below `dir` have logged.
+fn explain(dir: &std::path::Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            explain(&path);
+        } else if entry.file_name() == "agent.log" {
+            let log = std::fs::read_to_string(&path).unwrap_or_default();
+            eprintln!("--- {}\n{}", path.display(), logs::news(&log));
         }
     }
 }

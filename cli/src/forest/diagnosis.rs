@@ -17,7 +17,8 @@ pub struct Due {
 
 impl Due {
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
-        let is_well = report.is_settled() && !self.keeps_witness(report);
+        // A server of 2.9 that is still to be reloaded would lose the answer to a person's first question.
+        let is_well = report.is_settled() && report.step != "engine" && !self.keeps_witness(report);
         missing(report, self.peers) == 0 && (is_well || self.is_about_the_away(report))
     }
 
@@ -129,4 +130,32 @@ fn told(key: CheckName, check: &Check) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
     let output = if check.output.is_empty() { "not well" } else { &check.output };
     plain::line(&format!("{key}: {output}{reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Of a node at this step, all of whose checks pass.
+    fn at(step: &str) -> HealthReport {
+        let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
+        let checks = json!({
+            "engine:process": check, "nats:server": check, "nats:jetstream": check, "peers:reachable": check,
+            "registry:entry": check, "share:mounted": check, "firewall:rules": check,
+        });
+        let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
+        serde_json::from_value(json!({
+            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn a_node_whose_server_is_still_to_be_reloaded_is_not_ready() {
+        assert_eq!(Due::default().stage(&at("engine")), "step engine");
+        assert!(Due::default().is_met(&at("ready")));
+    }
 }

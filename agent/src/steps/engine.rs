@@ -31,6 +31,7 @@ mod decide;
 mod found;
 mod programs;
 mod renewal;
+mod slot;
 mod swap;
 mod wanted;
 

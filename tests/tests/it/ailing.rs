@@ -79,6 +79,25 @@ fn a_silent_engine_is_replaced_and_so_is_a_silent_witness() {
     }
 }
 
+/// The race that makes a server say so cannot be had on demand, so the line is written for it.
+#[test]
+fn an_engine_that_has_dropped_a_subscription_is_replaced() {
+    let grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let (engine, publisher) = (grove.engine_pid(), publish(&grove));
+    let line = format!(
+        "[{engine}] 2026/01/02 03:04:05.678901 [ERR] 127.0.0.1:38930 - rid:36 - Unknown account \"$SYS\" for remote \
+         subject \"_R_.MO5Qjm.>\"\n"
+    );
+    let mut log = std::fs::File::options().append(true).open(grove.path("state/log/engine.log")).unwrap();
+    std::io::Write::write_all(&mut log, line.as_bytes()).unwrap();
+    until_another(&grove, engine);
+    assert!(said_hung(&grove));
+    until_more(&publisher, 50);
+    grove.until_pass();
+    all_are_there(&grove, publisher);
+}
+
 #[test]
 fn restart_replaces_an_engine_that_hears_nothing() {
     let mut grove = node("grove-node-1", &nats::server()).config("hung_after: 0").start();

@@ -18,6 +18,7 @@ use crate::engine::nats_config::Config;
 use crate::engine::planned::{Draft, Planned};
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
+use crate::jetstream::version::HEARS;
 use crate::node::Seen;
 use crate::settings::EngineKind;
 use crate::steps::Verdict;
@@ -152,6 +153,15 @@ impl EngineStep {
 
     /// Lets the server `pid` read `config`; its file then holds what is planned, for its next start.
     async fn tell(&self, pid: u32, config: Config, planned: Planned, seen: &Seen) -> Result<(), Fault> {
+        if seen.view.version.is_some_and(|version| version < HEARS) {
+            let clock = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
+            tokio::time::sleep(super::slot::wait(
+                self.settings.node.as_str(),
+                &seen.followed().names(),
+                clock,
+            ))
+            .await;
+        }
         let passing = Planned { text: config.clone(), ..planned.clone() };
         let behind = BehindFile::new(&self.settings);
         off_thread(move || {

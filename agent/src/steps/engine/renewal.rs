@@ -146,8 +146,8 @@ impl EngineStep {
             }
             has_turn = true;
         }
-        let leaves =
-            matches!(illness, Illness::StoreFailed | Illness::Deaf) && seen.runs_server(&self.settings);
+        let leaves = matches!(illness, Illness::StoreFailed | Illness::Deaf | Illness::Unsubscribed)
+            && seen.runs_server(&self.settings);
         self.make_way(pid, leaves).await;
         self.until_back(pid, seen.view.own_leader.is_some()).await;
         if has_turn {

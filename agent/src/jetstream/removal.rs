@@ -15,6 +15,8 @@ use crate::jetstream::sys;
 const IS_CHANGING: &str = "member change is in progress";
 /// A real change takes one round of votes, and a leader that gets none for so long gives up by itself.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// Tries that fail are repeated sooner: a refusal that is so old was of another removal.
+const FORGOTTEN: Duration = Duration::from_secs(120);
 
 /// Remembers who has refused, from one try to the next. Clones share that.
 #[derive(Debug, Clone)]
@@ -74,7 +76,9 @@ impl Refusing {
     /// Notes a try, and who refused it so if anybody did. After `true` the count begins anew. Pure.
     fn is_stuck(&mut self, refuser: Option<&str>, now: Instant, patience: Duration) -> bool {
         match (self.0.take(), refuser) {
-            (Some((before, since)), Some(leader)) if before == leader => {
+            (Some((before, since)), Some(leader))
+                if before == leader && now.saturating_duration_since(since) < FORGOTTEN =>
+            {
                 let is_stuck = now.saturating_duration_since(since) >= patience;
                 self.0 = (!is_stuck).then_some((before, since));
                 is_stuck
@@ -106,5 +110,6 @@ mod tests {
         assert_eq!(stuck_at(&[(0, a), (9, a), (10, a), (11, a), (20, a), (21, a)]), [10, 21]);
         assert_eq!(stuck_at(&[(0, a), (30, b), (39, b), (60, a)]), [0; 0]);
         assert_eq!(stuck_at(&[(0, a), (5, None), (30, a)]), [0; 0]);
+        assert_eq!(stuck_at(&[(0, a), (3600, a), (3610, a)]), [3610]);
     }
 }

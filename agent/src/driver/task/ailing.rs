@@ -59,7 +59,6 @@ impl Driver {
         self.engine_vigil.has_dropped(has_dropped_a_subscription(&engine.telling), now);
         self.witness_vigil.of(witness.pid(), witness.adopted);
         self.witness_vigil.read(store_line(EngineKind::NatsServer, &witness.log_tail), now);
-        self.witness_vigil.has_dropped(has_dropped_a_subscription(&witness.telling), now);
         self.judge();
     }
 

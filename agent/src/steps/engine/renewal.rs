@@ -90,7 +90,12 @@ impl EngineStep {
             group: seen.view.group.as_ref(),
             deaf: ailing.illness == Illness::Deaf,
             routed: seen.routed,
-            waited: ailing.since.elapsed(),
+            // It votes as well as ever: however long others are missing, no quorum is broken for it.
+            waited: if ailing.illness == Illness::Unsubscribed {
+                Duration::ZERO
+            } else {
+                ailing.since.elapsed()
+            },
             clock: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
         }))
     }

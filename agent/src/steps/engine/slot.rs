@@ -1,4 +1,4 @@
-//! When a server before 2.10 is reloaded: never at the same moment as another of its forest. Pure.
+//! When a server before 2.10 is reloaded: at another moment than the others, in a forest of up to five. Pure.
 //!
 //! nats-server 2.9.10 loses a subscription that a route brings while it reloads, with a line in its log or without. One that
 //! has just reloaded subscribes anew for the answers of JetStream's API. And all nodes have cause to reload at once, when

@@ -30,7 +30,8 @@ pub fn memory(pid: u32) -> u64 {
     status(pid, "VmRSS:") << 10
 }
 
-/// The most memory that it ever had resident, in KiB.
+/// The most memory that it ever had resident, in KiB. A later reading may be lower: the kernel tells the greater of a
+/// mark and what is resident now, and does not move the mark each time it takes pages away.
 #[must_use]
 pub fn peak_memory(pid: u32) -> u64 {
     status(pid, "VmHWM:")

@@ -83,7 +83,7 @@ fn put_in_place_of(name: &str) {
         grove.until_pass();
         assert_eq!(grove.engine_pid(), engine, "{told}");
     }
-    let taken = process::peak_memory(grove.agent_pid()) - before;
+    let taken = process::peak_memory(grove.agent_pid()).saturating_sub(before);
     assert!(taken < MOST_MEMORY, "{taken} KiB more than before");
     assert_eq!(grove.stop(), Some(0));
 }

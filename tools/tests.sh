@@ -11,23 +11,40 @@ shift
 report=target/nextest/$profile/junit.xml
 [ "$profile" = forests ] && goal=forests || goal=test
 
+# names [FILTER…]: the tests that are meant, a line each.
+names() {
+    tools/nextest.py list --workspace --locked --profile "$profile" --message-format oneline "$@"
+}
+
+# whole REPORT MEANT: ends a run that was cut short. nextest ends with 100 then too; its report is silent about what never
+# began, and calls what was running failed by the signal that it passed on (HUP, INT, QUIT, TERM).
+whole() {
+    ran=$(grep -c '^ *<testcase ' "$1" || true)
+    if [ "$ran" -lt "$2" ]; then
+        echo "the run was cut short: only $ran of $2 tests ran; to run them all: make $goal"
+    elif grep -qE '^ *<failure message="process aborted with signal (1|2|3|15) ' "$1"; then
+        echo "the run was cut short: a signal ended a test; to run them all: make $goal"
+    else
+        return 0
+    fi
+    exit 100
+}
+
+# nextest is content if one word of many chooses a test: a typo in another would pass for green.
+for word in "$@"; do
+    chosen=$(names "$word")
+    [ -z "$chosen" ] || continue
+    echo "no test of \`make $goal\` has \"$word\" in its name; flows of whole forests are in \`make forests\`, all others in \`make test\`"
+    echo "to see its names: tools/nextest.py list --workspace --profile $profile"
+    exit 4
+done
+
 rm -f "$report"
 ended=0
 tools/nextest.py run --workspace --locked --profile "$profile" "$@" || ended=$?
-if [ "$ended" = 4 ]; then
-    echo "no test of \`make $goal\` has such a name; flows of whole forests are in \`make forests\`, all others in \`make test\`"
-    echo "to see its names: tools/nextest.py list --workspace --profile $profile"
-fi
 # 100: tests failed. Anything else is no matter of a test.
 [ "$ended" = 100 ] || exit "$ended"
-
-# A run that was cut short ends with 100 too, and its report is silent about what never began.
-meant=$(tools/nextest.py list --workspace --locked --cargo-quiet --profile "$profile" --message-format oneline "$@" | wc -l)
-ran=$(grep -c '^ *<testcase ' "$report" || true)
-if [ "$ran" != "$meant" ]; then
-    echo "only $ran of $meant tests ran; to run them all: make $goal"
-    exit "$ended"
-fi
+whole "$report" "$(names --cargo-quiet "$@" | wc -l)"
 
 # failed REPORT: the names in it, a line each.
 failed() {
@@ -52,6 +69,7 @@ only=$(echo "$once" | sed 's/.*/test(=&)/' | paste -sd '|')
 ended=0
 tools/nextest.py run --workspace --locked --profile alone --ignore-default-filter -E "$only" || ended=$?
 [ "$ended" = 0 ] || [ "$ended" = 100 ] || exit "$ended"
+whole target/nextest/alone/junit.xml "$(echo "$once" | wc -l)"
 twice=$(failed target/nextest/alone/junit.xml)
 for name in $once; do
     if echo "$twice" | grep -qxF "$name"; then

@@ -17,7 +17,8 @@ pub struct Port {
 #[must_use]
 pub fn claim() -> Port {
     loop {
-        let number = rand::random_range(10_000..30_000);
+        // Above these are the fixed ports that the engine's tests use, each at an address of its own.
+        let number = rand::random_range(10_000..24_000);
         let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else { continue };
         let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         if any.iter().all(|ip| is_free(*ip, number)) {

@@ -95,7 +95,8 @@ async fn the_view_makes_it_know_its_own_entry() {
     );
     write(&place.path("registry.json"), &view);
     // It listens on every address here, so its port must be its own.
-    let mut command = stand_in(&place, &[("STAND_IN_MONITOR", "28223")]);
+    let monitor = forest_tests::ports::claim();
+    let mut command = stand_in(&place, &[("STAND_IN_MONITOR", &monitor.number.to_string())]);
     command.env.retain(|(name, _)| name != "STAND_IN_ADDRESS");
     let running = Running::start(&command, &place.path("log")).unwrap();
     let begun = Instant::now();

@@ -41,7 +41,7 @@ demo: tools ## a forest of three on this machine, and what a node is made of, wi
 	$(BUILD) --bin demo
 	$(NATS) target/debug/demo
 
-test: test-tools ## all tests but those of whole forests, with both versions of nats-server (FLOWS="PART…": those that bear it in their names)
+test: test-tools ## what gates a change: all but whole forests and the long forms, with both versions of nats-server (FLOWS="PART…": those that bear it in their names)
 	$(NATS) tools/tests.sh default $(FLOWS)
 
 webdav: test-tools ## eight writers at each door of one directory, on WebDAV servers of many makers; docs/registry.md has the table

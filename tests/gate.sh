@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 mkdir "$dir/tools" "$dir/tests" "$dir/.config"
-cp tools/tests.sh tools/hunt.sh tools/nextest.py "$dir/tools"
+cp tools/tests.sh tools/hunt.sh tools/words.sh tools/nextest.py "$dir/tools"
 ln -s "$PWD/.tools" "$dir/.tools"
 cd "$dir"
 unset CARGO_TARGET_DIR NEXTEST_TEST_THREADS FLOWS
@@ -66,9 +66,13 @@ expect() {
 expect default 0 "2 passed"
 expect default 100 "make test FLOWS=first" first.once
 FLOWS=third
-expect default 4 'no test of `make test` has "third" in its name'
+expect default 4 'no test has "third" in its name'
 FLOWS="first third"
-expect default 4 'no test of `make test` has "third" in its name'
+expect default 4 'no test has "third" in its name'
+expect hunt 4 'no test has "third" in its name'
+FLOWS=ignored
+expect default 4 "make hunt FLOWS=ignored"
+expect hunt 0 "3 passed"
 unset FLOWS
 expect hunt 0 "3 passed"
 expect hunt 100 "1 failed" first.once

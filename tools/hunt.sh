@@ -5,6 +5,7 @@
 #   tools/hunt.sh [FILTER…]    those whose names contain a word; ROUNDS (20) and BURNERS (4) come from the environment
 set -eu
 cd "$(dirname "$0")/.."
+tools/words.sh hunt "$@"
 
 burning=
 trap '[ -z "$burning" ] || kill $burning 2>/dev/null || true' EXIT

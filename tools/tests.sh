@@ -11,11 +11,6 @@ shift
 report=target/nextest/$profile/junit.xml
 [ "$profile" = forests ] && goal=forests || goal=test
 
-# names [FILTER…]: the tests that are meant, a line each.
-names() {
-    tools/nextest.py list --workspace --locked --profile "$profile" --message-format oneline "$@"
-}
-
 # whole REPORT MEANT: ends a run that was cut short. nextest ends with 100 then too; its report is silent about what never
 # began, and calls what was running failed by the signal that it passed on (HUP, INT, QUIT, TERM).
 whole() {
@@ -30,21 +25,14 @@ whole() {
     exit 100
 }
 
-# nextest is content if one word of many chooses a test: a typo in another would pass for green.
-for word in "$@"; do
-    chosen=$(names "$word")
-    [ -z "$chosen" ] || continue
-    echo "no test of \`make $goal\` has \"$word\" in its name; flows of whole forests are in \`make forests\`, all others in \`make test\`"
-    echo "to see its names: tools/nextest.py list --workspace --profile $profile"
-    exit 4
-done
-
+tools/words.sh "$profile" "$@"
 rm -f "$report"
 ended=0
 tools/nextest.py run --workspace --locked --profile "$profile" "$@" || ended=$?
 # 100: tests failed. Anything else is no matter of a test.
 [ "$ended" = 100 ] || exit "$ended"
-whole "$report" "$(names --cargo-quiet "$@" | wc -l)"
+meant=$(tools/nextest.py list --workspace --locked --cargo-quiet --profile "$profile" --message-format oneline "$@" | wc -l)
+whole "$report" "$meant"
 
 # failed REPORT: the names in it, a line each.
 failed() {

@@ -74,8 +74,7 @@ alerts: tools ## Prometheus looks at a real forest by the alert rules, and one n
 	tools/alerts.sh
 
 manual: build-tools ## docs/commands.md anew, from the command lines of both programs
-	cargo run --quiet --locked -p forest-packaging >docs/.commands.md
-	mv docs/.commands.md docs/commands.md
+	cargo run --quiet --locked -p xtask --features manual -- manual
 
 book: build-tools ## the documents as a book, in target/book; fails where a link leads nowhere
 	tools/book.sh

@@ -19,7 +19,7 @@ export SOURCE_DATE_EPOCH FOREST_COMMIT FOREST_DATE
 
 tools/install.sh packages
 PYTHONPATH=$PWD/.tools/zig .tools/zig/bin/cargo-zigbuild zigbuild --locked --profile dist --target "$host.2.28" \
-    -p forest-agent -p morpheus -p forest-packaging
+    -p forest-agent -p morpheus -p xtask --features xtask/manual
 built=target/$host/dist
 rm -rf dist
 mkdir dist

@@ -2,7 +2,7 @@
 # Makes a Debian package of one of the programs, with its completions, manual and documents, and with what lies in
 # packaging/PROGRAM. The same program makes the same file.
 #
-#   tools/package.sh PROGRAM BUILT VERSION DIRECTORY    BUILT: where PROGRAM and forest-packaging lie; prints the file's path
+#   tools/package.sh PROGRAM BUILT VERSION DIRECTORY    BUILT: where PROGRAM and xtask are; prints the file's path
 set -eu
 [ $# = 4 ] || { sed -n 's/^#   //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/.."
@@ -31,7 +31,7 @@ install -m 755 "$built/$program" "$root/usr/bin/$program"
 "$built/$program" completions bash >"$root/usr/share/bash-completion/completions/$program"
 "$built/$program" completions zsh >"$root/usr/share/zsh/vendor-completions/_$program"
 "$built/$program" completions fish >"$root/usr/share/fish/vendor_completions.d/$program.fish"
-"$built/forest-packaging" "$stage/man"
+"$built/xtask" man-pages "$stage/man"
 for page in "$stage/man/$program.1" "$stage/man/$program"-*.1; do
     gzip -9nc "$page" >"$root/usr/share/man/man1/$(basename "$page").gz"
 done

@@ -6,7 +6,7 @@
 #   box.crt .key  the certificate of the StorageBox that guests trust
 #   xstate.so     what the host's linux.uml loads first (tools/uml-xstate.c)
 #
-# Inputs: this script, tools/uml-xstate.c, tests/vm/rootfs (laid over the guest's files), the kernel's version. Needs root.
+# Inputs: this script, tools/uml-xstate.c, xtask/vm/rootfs (laid over the guest's files), the kernel's version. Needs root.
 set -eu
 # One of the user's own is not there inside the image.
 unset TMPDIR
@@ -22,7 +22,7 @@ BOX=fd77::1
 
 say() { echo "vm: $*" >&2; }
 
-key=$({ cat "$0" tools/uml-xstate.c; find tests/vm/rootfs -type f -print -exec cat {} + | sort; dpkg-query -W user-mode-linux; } |
+key=$({ cat "$0" tools/uml-xstate.c; find xtask/vm/rootfs -type f -print -exec cat {} + | sort; dpkg-query -W user-mode-linux; } |
     sha256sum | cut -c1-16)
 image=$PWD/.tools/vm/$key
 [ ! -e "$image/base.img" ] || { echo "$image"; exit 0; }
@@ -63,7 +63,7 @@ classic() {
 }
 
 guest() {
-    cp -r tests/vm/rootfs/. "$root"
+    cp -r xtask/vm/rootfs/. "$root"
     mkdir -p "$root/lib/modules" "$root/var/log/journal"
     cp -r "$modules" "$root/lib/modules/"
     chroot "$root" depmod "${modules##*/}"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# `make vm`: the scenarios on virtual machines (tests/src/bin/vm), in namespaces of their own. When this ends, by
+# `make vm`: the scenarios on virtual machines (xtask/src/bin/vm), in namespaces of their own. When this ends, by
 # itself or interrupted, the kernel ends everything in them: guests, servers, networks, mounts.
 #
 #   tools/vm.sh [SCENARIO…]      those named, one after another; or all that are played unasked, in two lanes at once

@@ -32,6 +32,5 @@ pub mod stand_in;
 pub mod stored;
 pub mod terminal;
 pub mod traces;
-pub mod vm;
 pub mod volume;
 pub mod wait;

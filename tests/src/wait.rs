@@ -59,7 +59,7 @@ fn pause_since(start: Instant) {
 }
 
 /// So many pauses; one, where waits are [`timed`].
-pub(crate) fn pauses(count: u64) {
+pub fn pauses(count: u64) {
     let count = if IS_TIMED.load(Ordering::Relaxed) { 1 } else { count };
     (0..count).for_each(|_| pause());
 }

@@ -5,11 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folder of a crate, and what it must not depend on.
-const IMPORT_RULE: [(&str, &[&str]); 5] = [
+const IMPORT_RULE: [(&str, &[&str]); 4] = [
     ("core", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
     ("agent", &["morpheus", "forest-tests"]),
     ("cli", &["forest-agent", "forest-tests"]),
-    ("packaging", &["forest-tests"]),
     ("cloud-init", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
 ];
 
@@ -19,10 +18,7 @@ const LOCKS: &str = "core/src/registry/flock.rs";
 #[test]
 fn crates_import_only_what_they_may() {
     for (folder, forbidden) in IMPORT_RULE {
-        let Ok(manifest) = fs::read_to_string(root().join(folder).join("Cargo.toml")) else {
-            assert_eq!(folder, "cli", "a crate is missing");
-            continue;
-        };
+        let manifest = read(&format!("{folder}/Cargo.toml"));
         let dependencies = dependencies(&manifest);
         assert!(!dependencies.is_empty(), "{folder}");
         for name in forbidden {

@@ -5,12 +5,12 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
 use forest_core::program::{Download, EngineKind, Sha256};
 use forest_tests::client::Client;
 use forest_tests::nats;
 use forest_tests::nimsforest::{Record, SUBJECT, message, stored};
-use forest_tests::vm::Guest;
 use forest_tests::wait::until_value;
 
 use crate::stage::{Stage, number, saw};

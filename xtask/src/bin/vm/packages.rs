@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
-use forest_tests::vm::Guest;
 
 use crate::stage::{Stage, saw};
 use crate::unit::{property, servers};
@@ -58,8 +58,8 @@ fn package(stage: &Stage, version: &str, is_newer: bool) -> anyhow::Result<Strin
     let program = built.join("forest-agent");
     fs::write(&program, agent)?;
     fs::set_permissions(&program, fs::metadata(stage.agent())?.permissions())?;
-    let manuals = std::env::current_exe()?.with_file_name("forest-packaging");
-    fs::copy(manuals, built.join("forest-packaging"))?;
+    let manuals = std::env::current_exe()?.with_file_name("xtask");
+    fs::copy(manuals, built.join("xtask"))?;
     let package = made(&built, version)?;
     let name = package.file_name().context("a name")?.to_string_lossy().into_owned();
     stage.lab.storage.put(&format!("bin/{name}"), &fs::read(&package)?)?;

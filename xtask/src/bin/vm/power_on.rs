@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
+use crate::machines::Guest;
+use crate::machines::storage_box::NEEDLE;
 use anyhow::{Context, ensure};
-use forest_tests::vm::Guest;
-use forest_tests::vm::storage_box::NEEDLE;
 use serde_json::Value;
 
 use crate::stage::{FOREST, Stage, saw};

@@ -6,10 +6,10 @@
 use std::fs;
 use std::time::Duration;
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
 use async_nats::jetstream::stream;
 use forest_tests::client::Client;
-use forest_tests::vm::Guest;
 
 use crate::stage::{Stage, saw};
 use crate::unit::{confined, property, shared};

@@ -4,10 +4,10 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
 use async_nats::jetstream::stream;
 use forest_tests::client::Client;
-use forest_tests::vm::Guest;
 use forest_tests::wait::moment;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

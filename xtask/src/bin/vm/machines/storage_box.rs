@@ -16,26 +16,26 @@ use rustix::process::{Pid, Signal};
 
 use super::lab::BOX;
 use super::run;
-use crate::wait::until;
+use forest_tests::wait::until;
 
 /// The user of both doors.
-pub const USER: &str = "u12345";
+pub(crate) const USER: &str = "u12345";
 /// Its password, unlike anything else that is written anywhere.
-pub const PASSWORD: &str = "Zq7'\"$x #: battery";
+pub(crate) const PASSWORD: &str = "Zq7'\"$x #: battery";
 /// A part of it that no quoting changes: what a search for it looks for.
-pub const NEEDLE: &str = "#: battery";
+pub(crate) const NEEDLE: &str = "#: battery";
 /// The account that owns the files, as Samba and Apache see it.
 const OWNER: &str = "www-data";
 /// So many accounts may there be beside the main one, called after it with `-sub1` and so on.
 const ACCOUNTS: u32 = 40;
 /// Where they find the directory of the forests by WebDAV.
-pub const ACCOUNTS_HOST: &str = "box.test:8443";
+pub(crate) const ACCOUNTS_HOST: &str = "box.test:8443";
 /// Room on the share, in MB: for the programs and a registry.
 const ROOM: u32 = 192;
 
 /// Who may come in beside the main account.
 #[derive(Debug, Clone)]
-pub struct Accounts {
+pub(crate) struct Accounts {
     dir: PathBuf,
     samba_config: String,
 }
@@ -45,7 +45,7 @@ impl Accounts {
     ///
     /// # Errors
     /// Samba's or Apache's tools refuse it.
-    pub fn change(&self, username: &str, password: Option<&str>) -> anyhow::Result<()> {
+    pub(crate) fn change(&self, username: &str, password: Option<&str>) -> anyhow::Result<()> {
         // The provider makes the directory that an account opens.
         let home = self.dir.join("share/morpheus");
         fs::create_dir_all(&home)?;
@@ -71,7 +71,7 @@ impl Accounts {
 
 /// The StorageBox. Dropped, its servers end.
 #[derive(Debug)]
-pub struct StorageBox {
+pub(crate) struct StorageBox {
     dir: PathBuf,
     samba: Option<Child>,
     apache: Option<Child>,
@@ -99,13 +99,13 @@ impl StorageBox {
     ///
     /// # Errors
     /// Samba's configuration cannot be written.
-    pub fn accounts(&self) -> anyhow::Result<Accounts> {
+    pub(crate) fn accounts(&self) -> anyhow::Result<Accounts> {
         Ok(Accounts { dir: self.dir.clone(), samba_config: self.samba_config(false)? })
     }
 
     /// The directory which a forest mounts, and which the laptop sees as /morpheus.
     #[must_use]
-    pub fn forest(&self) -> PathBuf {
+    pub(crate) fn forest(&self) -> PathBuf {
         self.dir.join("share/morpheus")
     }
 
@@ -113,7 +113,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// Something of it does not work.
-    pub fn renew(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn renew(&mut self) -> anyhow::Result<()> {
         self.reachable(true)?;
         self.empty()?;
         self.password(PASSWORD)?;
@@ -135,7 +135,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// It cannot be written.
-    pub fn put(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn put(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let path = self.forest().join(name);
         fs::write(&path, content).with_context(|| format!("failed to write {}", path.display()))?;
         self.hand_over()
@@ -150,7 +150,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// Samba's or Apache's tools refuse it.
-    pub fn password(&self, password: &str) -> anyhow::Result<()> {
+    pub(crate) fn password(&self, password: &str) -> anyhow::Result<()> {
         self.samba_password(password)?;
         let users = self.dir.join("apache/users");
         piped("htpasswd", &["-ciB", &users.to_string_lossy(), USER], password)
@@ -160,7 +160,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// Samba's tools refuse it.
-    pub fn samba_password(&self, password: &str) -> anyhow::Result<()> {
+    pub(crate) fn samba_password(&self, password: &str) -> anyhow::Result<()> {
         let config = self.samba_config(false)?;
         piped("smbpasswd", &["-c", &config, "-s", "-a", OWNER], &format!("{password}\n{password}\n"))
     }
@@ -169,7 +169,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn start_samba(&mut self, read_only: bool) -> anyhow::Result<()> {
+    pub(crate) fn start_samba(&mut self, read_only: bool) -> anyhow::Result<()> {
         let config = self.samba_config(read_only)?;
         let log = self.dir.join("samba/out.log");
         self.samba = Some(serve("smbd", &["-F", "--no-process-group", "-s", &config], &log)?);
@@ -178,7 +178,7 @@ impl StorageBox {
     }
 
     /// Kills Samba and all its connections with signal 9.
-    pub fn kill_samba(&mut self) {
+    pub(crate) fn kill_samba(&mut self) {
         end(&mut self.samba);
     }
 
@@ -186,7 +186,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// What nft says.
-    pub fn reachable(&self, reachable: bool) -> anyhow::Result<()> {
+    pub(crate) fn reachable(&self, reachable: bool) -> anyhow::Result<()> {
         run("nft", &["add", "table", "inet", "box"])?;
         run("nft", &["delete", "table", "inet", "box"])?;
         if reachable { Ok(()) } else { drop_packets("tcp dport 445") }
@@ -196,7 +196,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// What nft says.
-    pub fn unreachable_from(&self, guest: Ipv6Addr) -> anyhow::Result<()> {
+    pub(crate) fn unreachable_from(&self, guest: Ipv6Addr) -> anyhow::Result<()> {
         drop_packets(&format!("ip6 saddr {guest} tcp dport 445"))
     }
 
@@ -204,7 +204,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// It cannot be written.
-    pub fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let (new, path) = (self.forest().join("replacement"), self.forest().join(name));
         fs::write(&new, content).with_context(|| format!("failed to write {}", new.display()))?;
         run("chown", &[&format!("{OWNER}:"), &new.to_string_lossy()])?;
@@ -215,7 +215,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// The file cannot be made.
-    pub fn fill(&self) -> anyhow::Result<()> {
+    pub(crate) fn fill(&self) -> anyhow::Result<()> {
         let mut file = File::options().create(true).append(true).open(self.filling())?;
         let block = vec![0; 1 << 16];
         while file.write_all(&block).is_ok() {}
@@ -226,7 +226,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// It was not.
-    pub fn room(&self, bytes: u64) -> anyhow::Result<()> {
+    pub(crate) fn room(&self, bytes: u64) -> anyhow::Result<()> {
         let file = File::options().write(true).open(self.filling())?;
         Ok(file.set_len(file.metadata()?.len().saturating_sub(bytes))?)
     }
@@ -235,7 +235,7 @@ impl StorageBox {
     ///
     /// # Errors
     /// The file that filled it cannot be removed.
-    pub fn free(&self) -> anyhow::Result<()> {
+    pub(crate) fn free(&self) -> anyhow::Result<()> {
         Ok(fs::remove_file(self.filling())?)
     }
 

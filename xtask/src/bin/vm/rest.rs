@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::machines::Guest;
 use anyhow::ensure;
-use forest_tests::vm::Guest;
 use forest_tests::wait::moment;
 use serde_json::json;
 

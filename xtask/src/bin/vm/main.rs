@@ -5,6 +5,7 @@
 mod classic;
 mod cloud;
 mod earlier;
+mod machines;
 mod nimsforest;
 mod outages;
 mod packages;
@@ -20,8 +21,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
-use forest_tests::vm::Guest;
 use stage::Stage;
 
 /// A scenario: its name, in which lane `make vm` plays it unasked, and what it does.

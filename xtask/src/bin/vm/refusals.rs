@@ -1,11 +1,11 @@
 //! What can be wrong before a node ever was well: each is named in words on the console, and, where the agent got
 //! that far, in /health and by `check`; put right, the node becomes healthy by itself.
 
+use crate::machines::Guest;
+use crate::machines::storage_box::PASSWORD;
 use anyhow::{Context, ensure};
 use forest_cloud_init::UserData;
 use forest_core::secret::Secret;
-use forest_tests::vm::Guest;
-use forest_tests::vm::storage_box::PASSWORD;
 use serde_json::Value;
 
 use crate::stage::{Stage, saw};

@@ -11,13 +11,13 @@
 //! bridge, and the file system in memory on which all of it lies. Nothing is left but what [`Lab::keep`] saved.
 
 mod alarm;
-pub mod guest;
-pub mod lab;
-pub mod storage_box;
+pub(crate) mod guest;
+pub(crate) mod lab;
+pub(crate) mod storage_box;
 
-pub use guest::{Guest, Host};
-pub use lab::Lab;
-pub use storage_box::StorageBox;
+pub(crate) use guest::{Guest, Host};
+pub(crate) use lab::Lab;
+pub(crate) use storage_box::StorageBox;
 
 use std::process::{Command, Stdio};
 

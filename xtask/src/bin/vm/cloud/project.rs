@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use crate::machines::storage_box::{ACCOUNTS_HOST, NEEDLE, USER};
+use crate::machines::{Guest, Host};
 use anyhow::{Context, bail, ensure};
 use forest_tests::hetzner::{FakeHetzner, Hooks, TOKEN};
 use forest_tests::programs::built;
-use forest_tests::vm::storage_box::{ACCOUNTS_HOST, NEEDLE, USER};
-use forest_tests::vm::{Guest, Host};
 use serde_json::Value;
 
 use crate::stage::Stage;

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use super::alarm::Alarm;
 use super::run;
-use crate::http;
-use crate::wait::{pause, pauses, until};
+use forest_tests::http;
+use forest_tests::wait::{pause, pauses, until};
 
 /// cloud-init's last word on the console.
 const FINISHED: &str = "finished at";
@@ -29,18 +29,18 @@ const PAUSES: u64 = 10;
 
 /// Who a guest is in its network.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub(crate) struct Host {
     /// Its hostname.
-    pub name: String,
+    pub(crate) name: String,
     /// Its address.
-    pub ip: Ipv6Addr,
+    pub(crate) ip: Ipv6Addr,
     /// The length of the network's prefix.
-    pub prefix: u8,
+    pub(crate) prefix: u8,
 }
 
 /// A guest. Dropped, its power is cut.
 #[derive(Debug)]
-pub struct Guest {
+pub(crate) struct Guest {
     n: u8,
     host: Host,
     dir: PathBuf,
@@ -78,7 +78,7 @@ impl Guest {
     ///
     /// # Errors
     /// The CD cannot be made anew.
-    pub fn vendor_data(&self, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn vendor_data(&self, text: &str) -> anyhow::Result<()> {
         fs::write(self.dir.join("seed/vendor-data"), text)?;
         self.burn()
     }
@@ -92,19 +92,19 @@ impl Guest {
     }
 
     /// Adds a word to the kernel's command line from the next power-on.
-    pub fn kernel_option(&mut self, option: &str) {
+    pub(crate) fn kernel_option(&mut self, option: &str) {
         self.kernel.push(option.to_owned());
     }
 
     /// Its hostname.
     #[must_use]
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.host.name.clone()
     }
 
     /// Its address.
     #[must_use]
-    pub fn ip(&self) -> Ipv6Addr {
+    pub(crate) fn ip(&self) -> Ipv6Addr {
         self.host.ip
     }
 
@@ -112,7 +112,7 @@ impl Guest {
     ///
     /// # Errors
     /// User-Mode Linux cannot be started.
-    pub fn power_on(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
         ensure!(self.power.is_none(), "{} is on already", self.name());
         let (dir, n) = (self.dir.display(), self.n);
         let console = File::create(self.console_file())?;
@@ -153,7 +153,7 @@ impl Guest {
     }
 
     /// Pulls the plug: what was not on the disk is lost.
-    pub fn power_cut(&mut self) {
+    pub(crate) fn power_cut(&mut self) {
         let Some(mut child) = self.power.take() else { return };
         if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
@@ -166,7 +166,7 @@ impl Guest {
     ///
     /// # Errors
     /// It does not shut down.
-    pub fn reboot(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn reboot(&mut self) -> anyhow::Result<()> {
         // The answer is cut off.
         let _ = self.ssh("systemctl poweroff", "")?;
         let mut child = self.power.take().context("it is off")?;
@@ -185,7 +185,7 @@ impl Guest {
     ///
     /// # Errors
     /// It never does, or the guest dies.
-    pub fn booted(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn booted(&mut self) -> anyhow::Result<()> {
         let name = self.name();
         let finished = |guest: &mut Self| {
             let console = guest.console();
@@ -201,7 +201,7 @@ impl Guest {
     ///
     /// # Errors
     /// It never does, the guest dies, or `look` fails.
-    pub fn wait<T>(
+    pub(crate) fn wait<T>(
         &mut self,
         what: &str,
         look: impl FnMut(&mut Self) -> anyhow::Result<Option<T>>,
@@ -230,7 +230,7 @@ impl Guest {
 
     /// What it wrote to its console since it was switched on.
     #[must_use]
-    pub fn console(&self) -> String {
+    pub(crate) fn console(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.console_file()).unwrap_or_default()).replace('\r', "")
     }
 
@@ -242,7 +242,7 @@ impl Guest {
     ///
     /// # Errors
     /// It fails, or the guest does not answer.
-    pub fn sh(&self, line: &str) -> anyhow::Result<String> {
+    pub(crate) fn sh(&self, line: &str) -> anyhow::Result<String> {
         self.sh_with(line, "")
     }
 
@@ -250,7 +250,7 @@ impl Guest {
     ///
     /// # Errors
     /// As [`Self::sh`].
-    pub fn sh_with(&self, line: &str, input: &str) -> anyhow::Result<String> {
+    pub(crate) fn sh_with(&self, line: &str, input: &str) -> anyhow::Result<String> {
         let output = self.ssh(line, input)?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(
@@ -267,7 +267,7 @@ impl Guest {
     ///
     /// # Errors
     /// ssh cannot be started.
-    pub fn ssh(&self, line: &str, input: &str) -> anyhow::Result<Output> {
+    pub(crate) fn ssh(&self, line: &str, input: &str) -> anyhow::Result<Output> {
         let begun = Instant::now();
         loop {
             let output = self.ssh_once(line, input)?;
@@ -291,7 +291,7 @@ impl Guest {
     ///
     /// # Errors
     /// ssh cannot be started.
-    pub fn start(&self, line: &str) -> anyhow::Result<Child> {
+    pub(crate) fn start(&self, line: &str) -> anyhow::Result<Child> {
         let mut ssh = self.ssh_command();
         ssh.arg(line).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         ssh.spawn().context("failed to start ssh")
@@ -302,7 +302,7 @@ impl Guest {
     ///
     /// # Errors
     /// ssh cannot be started.
-    pub fn forward(&self, port: u16) -> anyhow::Result<Tunnel> {
+    pub(crate) fn forward(&self, port: u16) -> anyhow::Result<Tunnel> {
         let mut ssh = self.ssh_command();
         ssh.args(["-N", "-L", &format!("127.0.0.1:{port}:127.0.0.1:{port}")]);
         let child = ssh.stdin(Stdio::null()).spawn().context("failed to start ssh")?;
@@ -335,7 +335,7 @@ impl Guest {
 
     /// Its /health, asked from outside; `None` while nobody answers.
     #[must_use]
-    pub fn health(&self) -> Option<Value> {
+    pub(crate) fn health(&self) -> Option<Value> {
         let answer = http::get(SocketAddr::new(self.ip().into(), 8223), "/health").ok()?;
         serde_json::from_str(&answer.body).ok()
     }
@@ -344,7 +344,11 @@ impl Guest {
     ///
     /// # Errors
     /// It never does; the error shows the last one.
-    pub fn until_health(&mut self, what: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+    pub(crate) fn until_health(
+        &mut self,
+        what: &str,
+        condition: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<Value> {
         let mut last = None;
         let found = self.wait_at_most(PATIENCE_WITH_AGENT, what, |guest| {
             last = guest.health();
@@ -359,14 +363,14 @@ impl Guest {
     ///
     /// # Errors
     /// It never does.
-    pub fn healthy(&mut self) -> anyhow::Result<Value> {
+    pub(crate) fn healthy(&mut self) -> anyhow::Result<Value> {
         let what = format!("{} is healthy", self.name());
         self.until_health(&what, |health| health["status"] == "pass" && health["step"] == "ready")
     }
 
     /// What its agent wrote last, and what it runs; of one that does not answer, the end of its console.
     #[must_use]
-    pub fn last_words(&self) -> String {
+    pub(crate) fn last_words(&self) -> String {
         let line =
             "journalctl --no-pager -o short -u forest-agent -n 12; ps -eo pid,stat,etimes,args | tail -n 20";
         let said = match self.ssh_once(line, "") {
@@ -400,7 +404,7 @@ impl Guest {
 
 /// A port forwarded; dropped, it is so no longer.
 #[derive(Debug)]
-pub struct Tunnel(Child);
+pub(crate) struct Tunnel(Child);
 
 impl Drop for Tunnel {
     fn drop(&mut self) {

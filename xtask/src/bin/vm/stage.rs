@@ -4,14 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::machines::storage_box::{PASSWORD, USER};
+use crate::machines::{Guest, Lab};
 use anyhow::{Context, ensure};
 use forest_cloud_init::{Engine, Fetch, Share, UserData};
 use forest_core::program::{Download, EngineKind, Sha256};
 use forest_core::secret::Secret;
 use forest_tests::nats;
 use forest_tests::programs::built;
-use forest_tests::vm::storage_box::{PASSWORD, USER};
-use forest_tests::vm::{Guest, Lab};
 use serde_json::{Value, json};
 
 /// The forest of every scenario.

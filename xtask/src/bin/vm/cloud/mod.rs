@@ -9,12 +9,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
+use crate::machines::Guest;
+use crate::machines::lab::BOX;
+use crate::machines::storage_box::{ACCOUNTS_HOST, USER};
 use anyhow::{Context, ensure};
 use forest_tests::hetzner::Account;
 use forest_tests::nats;
-use forest_tests::vm::Guest;
-use forest_tests::vm::lab::BOX;
-use forest_tests::vm::storage_box::{ACCOUNTS_HOST, USER};
 use forest_tests::wait::{PATIENCE, pause};
 use serde_json::Value;
 

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::machines::Guest;
+use crate::machines::storage_box::PASSWORD;
 use anyhow::{Context, ensure};
 use forest_tests::http;
-use forest_tests::vm::Guest;
-use forest_tests::vm::storage_box::PASSWORD;
 use forest_tests::wait::moment;
 use serde_json::Value;
 

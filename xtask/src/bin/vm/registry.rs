@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::machines::Guest;
+use crate::machines::lab::BOX;
+use crate::machines::storage_box::{PASSWORD, USER};
 use anyhow::{Context, bail, ensure};
 use forest_core::registry::{
     Clock as _, Document as _, FsDoor, Limits, Owner, Registry, SystemClock, UpdateOptions, bury, update,
@@ -17,9 +20,6 @@ use forest_core::registry::{
 use forest_core::secret::Secret;
 use forest_tests::crowd::CROWD;
 use forest_tests::readers::{Readings, read_once};
-use forest_tests::vm::Guest;
-use forest_tests::vm::lab::BOX;
-use forest_tests::vm::storage_box::{PASSWORD, USER};
 use forest_tests::wait::moment;
 use morpheus::testing::webdav::{Client, Login, Place, WebDav};
 use serde_json::Value;

@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::machines::Guest;
+use crate::machines::storage_box::USER;
 use anyhow::ensure;
 use forest_core::secret::Secret;
 use forest_tests::http;
-use forest_tests::vm::Guest;
-use forest_tests::vm::storage_box::USER;
 
 use crate::stage::{FOREST, Stage, number, saw};
 

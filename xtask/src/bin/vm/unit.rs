@@ -1,8 +1,8 @@
 //! The unit under a real systemd: what systemd says of it, an agent that freezes, one that is killed, one that is
 //! replaced by a newer one. The engine notices nothing of any of it.
 
+use crate::machines::Guest;
 use anyhow::{Context, ensure};
-use forest_tests::vm::Guest;
 
 use crate::stage::{Stage, saw};
 

@@ -11,16 +11,16 @@ use super::storage_box::StorageBox;
 use super::{Guest, run};
 
 /// The host's side of the bridge, where the StorageBox listens; the image's /etc/hosts calls it box.test.
-pub const BOX: &str = "fd77::1";
+pub(crate) const BOX: &str = "fd77::1";
 
 /// A bridge with a StorageBox.
 #[derive(Debug)]
-pub struct Lab {
+pub(crate) struct Lab {
     dir: PathBuf,
     image: PathBuf,
     kept: PathBuf,
     /// The StorageBox.
-    pub storage: StorageBox,
+    pub(crate) storage: StorageBox,
 }
 
 impl Lab {
@@ -29,7 +29,7 @@ impl Lab {
     ///
     /// # Errors
     /// This process is in the machine's own namespaces; something cannot be made or started.
-    pub fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
         let links = fs::read_dir("/sys/class/net").map_or(0, Iterator::count);
         let own = run("ip", &["-o", "link"])?.lines().count() <= 1;
         ensure!(own, "this network, of {links} interfaces, is the machine's own: run it by `make vm`");
@@ -43,7 +43,7 @@ impl Lab {
 
     /// Where the image lies, and with it the certificate of the StorageBox and the key of every guest.
     #[must_use]
-    pub fn image(&self) -> &Path {
+    pub(crate) fn image(&self) -> &Path {
         &self.image
     }
 
@@ -51,7 +51,7 @@ impl Lab {
     ///
     /// # Errors
     /// Its network or its seed cannot be made.
-    pub fn guest(&self, n: u8, user_data: &str) -> anyhow::Result<Guest> {
+    pub(crate) fn guest(&self, n: u8, user_data: &str) -> anyhow::Result<Guest> {
         let ip = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(n));
         self.guest_as(n, Host { name: format!("vm{n}"), ip, prefix: 64 }, user_data)
     }
@@ -60,7 +60,7 @@ impl Lab {
     ///
     /// # Errors
     /// As [`Self::guest`].
-    pub fn guest_as(&self, n: u8, host: Host, user_data: &str) -> anyhow::Result<Guest> {
+    pub(crate) fn guest_as(&self, n: u8, host: Host, user_data: &str) -> anyhow::Result<Guest> {
         let tap = format!("tap{n}");
         if !Path::new("/sys/class/net").join(&tap).exists() {
             // Of an earlier guest: taken again.
@@ -77,7 +77,7 @@ impl Lab {
     ///
     /// # Errors
     /// They cannot be written. A guest that does not answer has no journal to give.
-    pub fn keep(&self, name: &str, guests: &[&Guest]) -> anyhow::Result<PathBuf> {
+    pub(crate) fn keep(&self, name: &str, guests: &[&Guest]) -> anyhow::Result<PathBuf> {
         let dir = self.kept.join(name);
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("failed to make {}", dir.display()))?;

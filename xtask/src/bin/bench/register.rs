@@ -16,7 +16,7 @@ const ROUNDS: usize = 10;
 const NODES: usize = 64;
 /// So many processes at a time.
 const AT_ONCE: usize = 16;
-/// The registration of `tests/vm/classic.yaml`, for any node. Its arguments: the registry, the node, its address.
+/// The registration of `xtask/vm/classic.yaml`, for any node. Its arguments: the registry, the node, its address.
 const CLASSIC: &str = r#"set -e
 exec 9>"$1.lock"
 flock 9

@@ -1,0 +1,25 @@
+//! Development tasks for this repository. Run `cargo xtask --help` for the list.
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the tasks report to the developer's terminal"
+)]
+
+mod cli;
+#[cfg(any(test, feature = "manual"))]
+mod manual;
+mod workspace;
+
+use std::process::ExitCode;
+
+use clap::Parser as _;
+
+fn main() -> ExitCode {
+    match cli::Task::parse().run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -94,8 +94,15 @@ impl Sha256 {
     /// The source's.
     pub fn of_all(mut source: impl Read) -> io::Result<Self> {
         let mut hasher = Hasher::new();
-        io::copy(&mut source, &mut hasher)?;
-        Ok(Self(hasher.finalize().into()))
+        let mut buffer = [0; 16 << 10];
+        loop {
+            match source.read(&mut buffer) {
+                Ok(0) => return Ok(Self(hasher.finalize().into())),
+                Ok(length) => hasher.update(&buffer[..length]),
+                Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
+                Err(err) => return Err(err),
+            }
+        }
     }
 
     /// The first `bytes` of it, in hexadecimal: enough for a name.

@@ -37,7 +37,7 @@ impl Gifts {
         // No text is as long.
         sha.update(usize::MAX.to_le_bytes());
         self.reads.iter().for_each(|read| sha.update(read.0));
-        Some(format!("{:x}", sha.finalize()))
+        Some(const_hex::encode(sha.finalize()))
     }
 }
 
@@ -137,7 +137,7 @@ impl Command {
             sha.update(part.len().to_le_bytes());
             sha.update(part.as_bytes());
         }
-        format!("{:x}", sha.finalize())
+        const_hex::encode(sha.finalize())
     }
 }
 

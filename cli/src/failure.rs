@@ -22,7 +22,7 @@ pub enum Exit {
     Failed = 1,
     /// The command line is wrong.
     Usage = 2,
-    /// No such forest or node.
+    /// No such forest, node or user.
     Unknown = 3,
     /// Acted, but not healthy.
     Unhealthy = 4,
@@ -48,9 +48,13 @@ impl Failure {
         Self::new(Reason::LocalState, format!("cannot {doing} {}: {err}", path.display()))
     }
 
-    /// `name` is not among the `known` forests, or nodes: as `reason` says.
+    /// Reports that `name` is not among the `known` forests, nodes or users, depending on `reason`.
     pub fn unknown(reason: Reason, name: &str, known: &[String]) -> Self {
-        let kind = if reason == Reason::NodeUnknown { "node" } else { "forest" };
+        let kind = match reason {
+            Reason::NodeUnknown => "node",
+            Reason::UserUnknown => "user",
+            _ => "forest",
+        };
         let near = forest_core::suggest::nearest(name, known.iter().map(String::as_str));
         let near = near.map(|near| format!(" (did you mean `{}`?)", plain::line(near))).unwrap_or_default();
         let known = match known.is_empty() {
@@ -75,7 +79,7 @@ impl Failure {
     pub fn exit(&self) -> Exit {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => Exit::Usage,
-            Reason::ForestUnknown | Reason::NodeUnknown => Exit::Unknown,
+            Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => Exit::Unknown,
             Reason::NotHealthy | Reason::RotationUnfinished => Exit::Unhealthy,
             Reason::ConfigInvalid | Reason::ConfigUnreadable => Exit::Config,
             _ => Exit::Failed,

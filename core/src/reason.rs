@@ -312,6 +312,8 @@ reasons! {
     NameTaken = "name_taken", "choose another name";
     /// The forest has no such node.
     NodeUnknown = "node_unknown", "choose one of the nodes that the message names";
+    /// The forest has no such user.
+    UserUnknown = "user_unknown", "choose one of the users that the message names";
     /// A question could not be asked, for nobody is there to answer.
     ConfirmationNeeded = "confirmation_needed", "run it on a terminal, or with --yes";
     /// Another morpheus is at work on the same forest.

@@ -22,7 +22,9 @@ use crate::time::rfc3339;
 pub use leaving::{Leaving, Stage};
 pub use rotation::{InForce, Progress, Rotation, Trust};
 pub use turns::{Turn, may_join};
-pub use users::{Clients, Malformed, Permissions, PublicKey, Subject, User, UserName};
+pub use users::{
+    AllowLists, Clients, InboxPrefix, Malformed, Permissions, PublicKey, Subject, User, UserName,
+};
 
 mod env;
 mod leaving;

@@ -10,15 +10,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::secrets::{Credentials, Subject, User};
+use forest_core::secrets::{Credentials, InboxPrefix, Subject, User};
 
 use crate::engine::certificate::Tls;
 use crate::engine::nats_server::DOOR;
 use crate::jetstream::api::{TAG, node_tag};
 use crate::node::Limits;
-
-/// How much may be said to one question, and for how long.
-const ANSWERS: &str = "{max: 1000, expires: \"5m\"}";
 
 /// What the configuration is made of.
 #[derive(Debug, Clone, Copy)]
@@ -247,25 +244,27 @@ fn outside(text: &mut Text, users: &[User], tls: &Tls) {
     text.block("tls", |block| own_certificate(block, tls));
 }
 
-/// A user who may do anything has none. The others hear answers to their own questions alone, and whoever is asked may answer.
+/// Renders the `permissions` field of a user entry, or nothing for an unrestricted user.
+///
+/// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever its
+/// publish list says. Responders get explicit publish permissions on inbox prefixes instead.
 fn permissions(user: &User) -> String {
-    let of = &user.permissions;
-    if !of.are_limited() {
-        return String::new();
+    let Some(lists) = user.permissions.limits() else { return String::new() };
+    let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
+    let publish = allow_only(lists.publish.iter().map(Subject::to_string).chain(inboxes));
+    let subscribe =
+        allow_only(lists.subscribe.iter().map(Subject::to_string).chain([user.inbox().wildcard()]));
+    format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
+}
+
+/// Renders a permission that allows `subjects` and nothing else.
+fn allow_only(subjects: impl Iterator<Item = String>) -> String {
+    let quoted: Vec<String> = subjects.map(|subject| quote(subject.as_bytes())).collect();
+    if quoted.is_empty() {
+        // nats-server treats an empty allow list as no restriction.
+        return "{deny: [\">\"]}".to_owned();
     }
-    let list = |subjects: &[Subject]| {
-        subjects.iter().map(|subject| quote(subject.as_str().as_bytes())).collect::<Vec<_>>().join(", ")
-    };
-    // An empty list would let it publish to everything.
-    let publish = match &of.publish[..] {
-        [] => "{deny: [\">\"]}".to_owned(),
-        subjects => format!("{{allow: [{}]}}", list(subjects)),
-    };
-    let inbox = format!("{}.>", user.inbox()).parse().into_iter();
-    let subscribe = list(&of.subscribe.iter().cloned().chain(inbox).collect::<Vec<_>>());
-    format!(
-        ", permissions: {{publish: {publish}, subscribe: {{allow: [{subscribe}]}}, allow_responses: {ANSWERS}}}"
-    )
+    format!("{{allow: [{}]}}", quoted.join(", "))
 }
 
 fn user(credentials: &Credentials) -> String {

@@ -16,6 +16,7 @@ use forest_core::registry::Registry;
 use super::Cli;
 use crate::config::{find, registry};
 use crate::environment::Environment;
+use crate::forest::keyring::Keyring;
 use crate::provider::local::{layout, store};
 use crate::provider::members;
 use crate::store::Store;
@@ -46,7 +47,7 @@ pub fn script(shell: Shell) -> String {
 pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
     env.get(ASKS)?;
     let here = std::env::current_dir().ok();
-    let asked = CompleteEnv::with_factory(|| command(env, words)).var(ASKS);
+    let asked = CompleteEnv::with_factory(|| with_completers(Cli::command(), env, words)).var(ASKS);
     match asked.try_complete(words.iter().cloned(), here.as_deref()) {
         Ok(answered) => answered.then_some(ExitCode::SUCCESS),
         Err(err) => {
@@ -57,37 +58,38 @@ pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
     }
 }
 
-/// The command line, whose forests and nodes are looked up.
-fn command(env: &Environment, words: &[OsString]) -> clap::Command {
-    let mut command = Cli::command();
-    let names: Vec<String> = command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
-    for name in names {
-        command = command.mut_subcommand(name, |mut sub| {
-            let looked_up = sub.get_positionals().map(|arg| arg.get_id().to_string());
-            for id in looked_up.collect::<Vec<_>>() {
-                let (env, words) = (env.clone(), words.to_vec());
-                let names: ArgValueCompleter = match id.as_str() {
-                    "forest" => ArgValueCompleter::new(move |begun: &OsStr| {
-                        fitting(begun, &words, known(&env).into_iter().map(|(forest, _)| forest))
-                    }),
-                    "node" | "nodes" => ArgValueCompleter::new(move |begun: &OsStr| {
-                        let known = known(&env).into_iter();
-                        let named =
-                            known.filter(|(forest, _)| words.iter().any(|word| word == forest.as_str()));
-                        fitting(begun, &words, named.flat_map(|(_, nodes)| nodes))
-                    }),
-                    // One that is changed goes behind the others, and positions count: so all are.
-                    _ => {
-                        sub = sub.mut_arg(id, |arg| arg);
-                        continue;
-                    }
-                };
-                sub = sub.mut_arg(id, |arg| arg.add(names));
-            }
-            sub
+/// Adds completers for forest, node and user names to `command` and all its subcommands.
+fn with_completers(mut command: clap::Command, env: &Environment, words: &[OsString]) -> clap::Command {
+    let positionals: Vec<String> = command.get_positionals().map(|arg| arg.get_id().to_string()).collect();
+    for id in positionals {
+        // `mut_arg` moves an argument to the end, so every positional goes through it to preserve their order.
+        command = command.mut_arg(&id, |arg| match completer(&id, env.clone(), words.to_vec()) {
+            Some(completer) => arg.add(completer),
+            None => arg,
         });
     }
-    command
+    command.mut_subcommands(|subcommand| with_completers(subcommand, env, words))
+}
+
+/// Returns the completer for the positional argument `id`, if it has one.
+fn completer(id: &str, env: Environment, words: Vec<OsString>) -> Option<ArgValueCompleter> {
+    match id {
+        "forest" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
+            fitting(begun, &words, known(&env).into_iter().map(|(forest, _)| forest))
+        })),
+        "node" | "nodes" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
+            let known = known(&env).into_iter();
+            let named = known.filter(|(forest, _)| words.iter().any(|word| word == forest.as_str()));
+            fitting(begun, &words, named.flat_map(|(_, nodes)| nodes))
+        })),
+        // Offers the users whose keys are on this machine, so that completion never reads the forest's secrets.
+        "user" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
+            let keyrings =
+                words.iter().filter_map(|word| Keyring::of(&word.to_str()?.parse().ok()?, &env).ok());
+            fitting(begun, &words, keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()))
+        })),
+        _ => None,
+    }
 }
 
 /// Those that begin so and do not stand there yet.

@@ -1,6 +1,8 @@
 //! `morpheus user`: who may connect to a forest from outside. Each has an nkey: its public half stands among the forest's
 //! secrets, which all agents follow; its seed stays on this machine.
 
+mod permissions;
+
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -9,13 +11,14 @@ use forest_core::health::{CheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::secrets::{Permissions, Secrets, Subject, User as Known, UserName};
+use forest_core::secrets::{PublicKey, Secrets, User as Known, UserName};
 use futures::future::join_all;
 use ipnet::IpNet;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use self::permissions::PermissionFlags;
 use crate::failure::Failure;
 use crate::forest::diagnosis::complaint;
 use crate::forest::keyring::Keyring;
@@ -38,8 +41,19 @@ const LOOK: Duration = Duration::from_millis(200);
 /// `user`
 #[derive(Debug, Subcommand)]
 pub enum User {
-    /// Let a client in from outside: with TLS, and a key of its own
+    /// Add a user with its own key, or change a user's permissions
+    ///
+    /// A new user is unrestricted unless you pass permission flags, and then it gets only what they grant. An existing user
+    /// keeps its key and its permissions, and each flag changes only its own part.
     Add(Add),
+    /// Show a user's permissions and public key
+    Show {
+        /// The forest
+        forest: String,
+        /// The user
+        #[arg(value_name = "NAME")]
+        user: UserName,
+    },
     /// Show who may come in, and what they may do
     List {
         /// The forest
@@ -50,7 +64,8 @@ pub enum User {
         /// The forest
         forest: String,
         /// The user
-        name: String,
+        #[arg(value_name = "NAME")]
+        user: String,
     },
     /// Say from where clients may come
     From {
@@ -68,13 +83,10 @@ pub struct Add {
     /// The forest
     pub forest: String,
     /// A name for the user
-    pub name: UserName,
-    /// It may publish to this subject alone, like `orders.>`; may be repeated
-    #[arg(long, value_name = "SUBJECT")]
-    pub publish: Vec<Subject>,
-    /// It may listen to this subject alone; may be repeated
-    #[arg(long, value_name = "SUBJECT")]
-    pub subscribe: Vec<Subject>,
+    #[arg(value_name = "NAME")]
+    pub user: UserName,
+    #[command(flatten)]
+    permissions: PermissionFlags,
 }
 
 /// From where somebody may come; `None`: from everywhere.
@@ -93,6 +105,7 @@ impl User {
     pub fn forest(&self) -> &str {
         match self {
             Self::Add(Add { forest, .. })
+            | Self::Show { forest, .. }
             | Self::List { forest }
             | Self::Remove { forest, .. }
             | Self::From { forest, .. } => forest,
@@ -108,43 +121,104 @@ impl OnForest for User {
         plan: Plan<P::Programs>,
         cx: &Context<'_>,
     ) -> Result<Done, Failure> {
-        if let Self::List { .. } = self {
-            return Ok(listed(&plan.id, &provider.store().secrets(&plan.id)?));
-        }
-        let _held = provider.hold(&plan.id, false)?;
-        let forest = Forest::locate(provider, &registry, Plan::live(&provider.read()?, &plan.id)?).await;
-        let ring = Keyring::of(&plan.id, cx.env)?;
         match self {
-            Self::Add(add) => add.run(&forest, &ring, &mut cx.ui.progress()).await,
-            Self::Remove { name, .. } => remove(&forest, &ring, name, &mut cx.ui.progress()).await,
-            Self::From { networks, .. } => from(&forest, networks).await,
             Self::List { .. } => Ok(listed(&plan.id, &provider.store().secrets(&plan.id)?)),
+            Self::Show { user, .. } => show(&plan.id, &provider.store().secrets(&plan.id)?, user),
+            Self::Add(add) => {
+                let _lock = provider.hold(&plan.id, false)?;
+                let forest = locate(provider, &registry, &plan.id).await?;
+                add.run(&forest, &Keyring::of(&plan.id, cx.env)?, &mut cx.ui.progress()).await
+            }
+            Self::Remove { user, .. } => {
+                let _lock = provider.hold(&plan.id, false)?;
+                let forest = locate(provider, &registry, &plan.id).await?;
+                remove(&forest, &Keyring::of(&plan.id, cx.env)?, user, &mut cx.ui.progress()).await
+            }
+            Self::From { networks, .. } => {
+                let networks = allowed_networks(networks)?;
+                let _lock = provider.hold(&plan.id, false)?;
+                from(&locate(provider, &registry, &plan.id).await?, networks).await
+            }
         }
     }
 }
 
+/// Locates the forest's nodes. It reads the plan again, because the plan may have changed before the caller took the lock.
+async fn locate<'a, P: Provider>(
+    provider: &'a P,
+    registry: &Registry,
+    id: &ForestId,
+) -> Result<Forest<'a, P>, Failure> {
+    let plan = Plan::live(&provider.read()?, id)?;
+    Ok(Forest::locate(provider, registry, plan).await)
+}
+
+/// Returns the user called `name`, or `None` if the forest has no entry for it.
+///
+/// An invalid entry is an error. Treating it as absent would let `user add` replace a limited user with an unrestricted one.
+fn find_user(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Option<Known>, Failure> {
+    let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
+    if user.is_none() && secrets.has_user_entry(name) {
+        let message = format!(
+            "the stored entry of user {name} is invalid, so its permissions are unknown and it cannot connect; run `morpheus \
+             user remove {forest} {name}`, then add it again with the permissions that it needs"
+        );
+        return Err(Failure::new(Reason::NameTaken, message));
+    }
+    Ok(user)
+}
+
 impl Add {
+    /// Returns the entry to store, given the current `secrets`. `existed` says whether the user existed when `key` was chosen.
+    ///
+    /// This runs under the lease, so it never undoes a change that another operator made in the meantime.
+    fn updated_user(
+        &self,
+        forest: &ForestId,
+        secrets: &Secrets,
+        key: &PublicKey,
+        existed: bool,
+    ) -> Result<Known, Failure> {
+        let name = &self.user;
+        let current = find_user(forest, secrets, name)?;
+        if current.as_ref().map_or(existed, |user| user.key != *key) {
+            let message = format!(
+                "another command removed or replaced user {name} while this one ran, so its permissions were not changed; \
+                 check with: morpheus user show {forest} {name}"
+            );
+            return Err(Failure::new(Reason::Busy, message));
+        }
+        let permissions = self.permissions.apply(current.as_ref().map(|user| &user.permissions))?;
+        Ok(Known { name: name.clone(), key: key.clone(), permissions })
+    }
+
     async fn run<P: Provider>(
         &self,
         forest: &Forest<'_, P>,
         ring: &Keyring,
         progress: &mut Progress,
     ) -> Result<Done, Failure> {
-        let (id, name, store) = (&forest.plan.id, &self.name, forest.provider.store());
+        let id = &forest.plan.id;
+        let name = &self.user;
+        let store = forest.provider.store();
         let secrets = store.secrets(id)?;
         fit(forest, &secrets).await?;
-        let known = secrets.clients().users.into_iter().find(|user| user.name == *name);
-        let key = match (ring.key(name)?, known) {
+        let known = find_user(id, &secrets, name)?;
+        let key = match (ring.key(name)?, &known) {
             // Whoever was put out comes back by a new one alone: the old may have been stolen.
             (_, None) => ring.make(name)?,
             (Some(key), Some(known)) if key == known.key => key,
-            _ => return Err(elsewhere(id, name)),
+            (_, Some(known)) => return Err(seed_is_elsewhere(id, known)),
         };
-        let permissions = Permissions { publish: self.publish.clone(), subscribe: self.subscribe.clone() };
-        let user = Known { name: name.clone(), key, permissions };
-        store.update_secrets(id, |secrets| Ok(secrets.with_user(&user)))?;
+        let existed = known.is_some();
+        store.update_secrets(id, |secrets| {
+            Ok(secrets.with_user(&self.updated_user(id, secrets, &key, existed)?))
+        })?;
         let secrets = store.secrets(id)?;
-        let problem = followed(forest, &secrets, None, progress).await;
+        let user = require_user(id, &secrets, name)?;
+        // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
+        let revoked = (existed && self.permissions.changes_a_list()).then_some(name.as_str());
+        let problem = followed(forest, &secrets, revoked, progress).await;
         if let Some(unreachable) =
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
@@ -160,13 +234,17 @@ impl Add {
             "{name} can connect to {id} from outside\n\
              servers:  {urls}\n\
              key:      {}, for {name} alone\n\
-             ca:       {}",
+             ca:       {}\n\
+             rights:   {}",
             seed.display(),
-            ca.display()
+            ca.display(),
+            permissions::summary(&user.permissions)
         );
-        if user.permissions.are_limited() {
+        if user.permissions.limits().is_some() {
             text.push_str(&format!("\ninbox:    {}, which its program has to be told, too", user.inbox()));
         }
+        let warnings = permissions::warnings(&user.permissions);
+        text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
         if !reaches_any(&urls).await {
             text.push_str(&format!(
                 "\nnote:     none of them is reached from here; where a provider's firewall is in between: morpheus grow {id} \
@@ -178,7 +256,8 @@ impl Add {
         }
         let json = json!({
             "forest_id": id.as_str(), "user": name.as_str(), "servers": urls, "key_file": seed, "ca_file": ca,
-            "context": context, "inbox_prefix": user.inbox(),
+            "context": context, "inbox_prefix": user.inbox().as_str(),
+            "permissions": user.permissions.to_json(), "warnings": warnings,
         });
         Ok(Done::new(json, text).with_problem(problem))
     }
@@ -193,11 +272,13 @@ async fn reaches_any(urls: &str) -> bool {
     join_all(dials).await.contains(&true)
 }
 
-/// The seed lies with whoever let the user in.
-fn elsewhere(forest: &ForestId, name: &UserName) -> Failure {
+/// Reports that the user's key was created on another machine.
+fn seed_is_elsewhere(forest: &ForestId, user: &Known) -> Failure {
+    let name = &user.name;
     let message = format!(
-        "{name} has a key already, whose seed is not on this machine; for a new one: morpheus user remove {forest} {name}, \
-         then this again"
+        "user {name} already exists, and its seed is not on this machine; to replace its key and keep its permissions, run \
+         `morpheus user remove {forest} {name}`, then `{}`",
+        permissions::add_command(forest, user)
     );
     Failure::new(Reason::NameTaken, message)
 }
@@ -230,11 +311,11 @@ async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(
 }
 
 /// Waits until every node lets in those who may come, and nobody else. A node that does not answer follows when it comes
-/// back; until then it may let in who was put out (`gone`), which has to be said, and so has it if none answers.
+/// back. That is reported as a failure if no node answers, or if the user `revoked` may have lost access or permissions.
 async fn followed<P: Provider>(
     forest: &Forest<'_, P>,
     secrets: &Secrets,
-    gone: Option<&str>,
+    revoked: Option<&str>,
     progress: &mut Progress,
 ) -> Option<Failure> {
     let clients = secrets.clients();
@@ -257,15 +338,15 @@ async fn followed<P: Provider>(
             }
         }
         let some_answer = silent.len() < forest.nodes.targets.len();
-        if behind.is_empty() && (silent.is_empty() || gone.is_none() && some_answer) {
+        if behind.is_empty() && (silent.is_empty() || revoked.is_none() && some_answer) {
             return None;
         }
         if behind.is_empty() && begun.elapsed() > SILENCE {
             let (id, nodes) = (&forest.plan.id, silent.join(", "));
-            let message = match gone {
-                Some(gone) => format!(
-                    "the agent of {nodes} does not answer, and its server may let {gone} in until it does: morpheus grow \
-                     {id} --repair"
+            let message = match revoked {
+                Some(user) => format!(
+                    "the agent of {nodes} does not answer, so user {user} may keep its previous access there; run: morpheus \
+                     grow {id} --repair"
                 ),
                 None => format!(
                     "no agent of {id} answers: {why}; what is asked for is written down, and holds once they do: morpheus \
@@ -290,28 +371,40 @@ async fn remove<P: Provider>(
 ) -> Result<Done, Failure> {
     let (id, store) = (&forest.plan.id, forest.provider.store());
     let clients = store.secrets(id)?.clients();
-    let known = clients.users.iter().map(|user| user.name.to_string()).chain(clients.unreadable);
-    let known: Vec<String> = known.collect();
+    let valid = clients.users.iter().map(|user| user.name.to_string());
+    let known: Vec<String> = valid.chain(clients.unreadable).collect();
     let user: Option<UserName> = name.parse().ok();
     let is_here = user.as_ref().is_some_and(|user| ring.users().contains(user));
     if !known.iter().any(|known| known == name) && !is_here {
-        let known = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };
-        let message = format!("no user {} of {id}; known: {known}", name.escape_default());
-        return Err(Failure::new(Reason::NodeUnknown, message));
+        return Err(Failure::unknown(Reason::UserUnknown, name, &known));
     }
     store.update_secrets(id, |secrets| Ok(secrets.without_user(name)))?;
     let problem = followed(forest, &store.secrets(id)?, Some(name), progress).await;
     user.map_or(Ok(()), |user| ring.forget(&user))?;
-    let text = match problem {
+    let mut text = match problem {
         None => format!("{name} is let in no more, and its key is deleted here"),
         Some(_) => format!("{name} is taken out, and not all nodes have done so yet"),
     };
+    // Keys are replaced by `remove` and `add`, and a plain `add` would create an unrestricted user.
+    if let Some(removed) = clients.users.iter().find(|user| user.name.as_str() == name) {
+        let command = permissions::add_command(id, removed);
+        text.push_str(&format!("\nto add it again with a new key and the same permissions: {command}"));
+    }
     Ok(Done::new(json!({"forest_id": id.as_str(), "user": name}), text).with_problem(problem))
 }
 
-async fn from<P: Provider>(forest: &Forest<'_, P>, networks: &[Source]) -> Result<Done, Failure> {
+/// Returns the networks to store, or `None` for `any`. Rejects `any` next to a network, because it would cancel the limit.
+fn allowed_networks(sources: &[Source]) -> Result<Option<Vec<String>>, Failure> {
+    if sources.contains(&None) && sources.iter().any(Option::is_some) {
+        let message =
+            "`any` allows every address and cannot be combined with networks; pass one or the other";
+        return Err(Failure::new(Reason::Usage, message));
+    }
+    Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
+}
+
+async fn from<P: Provider>(forest: &Forest<'_, P>, nets: Option<Vec<String>>) -> Result<Done, Failure> {
     let (id, store) = (&forest.plan.id, forest.provider.store());
-    let nets: Option<Vec<String>> = networks.iter().map(|net| net.map(|net| net.to_string())).collect();
     store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(nets.as_deref())))?;
     let from = nets.as_ref().map_or_else(|| "everywhere".to_owned(), |nets| nets.join(", "));
     let mut text =
@@ -328,13 +421,44 @@ async fn from<P: Provider>(forest: &Forest<'_, P>, networks: &[Source]) -> Resul
     Ok(Done::new(json!({"forest_id": id.as_str(), "from": nets, "not_guarded": open}), text))
 }
 
+/// Returns the user called `name`, or an error that lists the forest's users.
+fn require_user(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Known, Failure> {
+    find_user(forest, secrets, name)?.ok_or_else(|| {
+        let known: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
+        Failure::unknown(Reason::UserUnknown, name.as_str(), &known)
+    })
+}
+
+/// Runs `user show`. The JSON is described in docs/schemas/user-show.json.
+fn show(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Done, Failure> {
+    let user = require_user(forest, secrets, name)?;
+    let from = secrets.clients().from;
+    let warnings = permissions::warnings(&user.permissions);
+    let mut text = format!(
+        "user:     {name}\n\
+         nkey:     {}\n\
+         rights:   {}\n\
+         inbox:    {}\n\
+         from:     {}",
+        user.key,
+        permissions::summary(&user.permissions),
+        user.inbox(),
+        from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
+    );
+    text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
+    let json = json!({
+        "forest_id": forest.as_str(), "user": name.as_str(), "nkey": user.key.as_str(),
+        "permissions": user.permissions.to_json(), "inbox_prefix": user.inbox().as_str(), "from": from, "warnings": warnings,
+    });
+    Ok(Done::new(json, text))
+}
+
 fn listed(forest: &ForestId, secrets: &Secrets) -> Done {
     let clients = secrets.clients();
-    let words = |subjects: &[Subject]| subjects.iter().map(Subject::to_string).collect::<Vec<_>>();
-    let users = clients.users.iter().map(|user| {
-        let Permissions { publish, subscribe } = &user.permissions;
-        json!({"name": user.name.as_str(), "publish": words(publish), "subscribe": words(subscribe)})
-    });
+    let users = clients
+        .users
+        .iter()
+        .map(|user| json!({"name": user.name.as_str(), "permissions": user.permissions.to_json()}));
     let json = json!({"forest_id": forest.as_str(), "users": users.collect::<Vec<_>>(), "from": clients.from, "unreadable": clients.unreadable});
     let left_out = match &clients.unreadable[..] {
         [] => String::new(),
@@ -349,32 +473,12 @@ fn listed(forest: &ForestId, secrets: &Secrets) -> Done {
         );
         return Done::new(json, text);
     }
-    let rows = clients.users.iter().map(|user| {
-        let of = &user.permissions;
-        let shown = |subjects: &[Subject]| match (of.are_limited(), subjects) {
-            (false, _) => "everything".to_owned(),
-            (true, []) => "-".to_owned(),
-            (true, subjects) => words(subjects).join(" "),
-        };
-        vec![user.name.to_string(), shown(&of.publish), shown(&of.subscribe)]
-    });
+    let rows =
+        clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
     let from = clients.from.as_ref().map_or_else(|| "everywhere".to_owned(), |from| from.join(", "));
-    let text = format!(
-        "{}\nthey may come from {from}{left_out}",
-        table(&["user", "publishes to", "listens to"], rows)
-    );
+    let text = format!("{}\nthey may come from {from}{left_out}", table(&["user", "rights"], rows));
     Done::new(json, text)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn from_where_clients_come_is_a_network_an_address_or_any() {
-        assert_eq!(network("any"), Ok(None));
-        assert_eq!(network("192.0.2.7").unwrap().unwrap().to_string(), "192.0.2.7/32");
-        assert_eq!(network("fd00::/8").unwrap().unwrap().to_string(), "fd00::/8");
-        assert!(network("home").unwrap_err().contains("192.0.2.0/24"));
-    }
-}
+mod tests;

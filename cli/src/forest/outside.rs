@@ -47,7 +47,7 @@ impl<P: Provider> Forest<'_, P> {
         let authority = secrets.record().and_then(Record::trust).map(|trust| trust.certificates());
         ring.trust(&authority.unwrap_or_default())?;
         let urls = self.servers().await?;
-        let told = users.iter().map(|user| ring.write(&user.name, &user.inbox(), &urls));
+        let told = users.iter().map(|user| ring.write(&user.name, user.inbox().as_str(), &urls));
         let contexts = told.collect::<Result<Vec<_>, _>>()?;
         Ok((urls, contexts.into_iter().flatten().collect()))
     }

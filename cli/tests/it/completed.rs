@@ -43,3 +43,17 @@ fn forests_and_nodes_are_completed_and_nothing_that_nobody_types() {
     assert_eq!(offered(&home, &["morpheus", "te"]), ["teardown"]);
     assert_eq!(offered(&home, &["morpheus", "det"]), [""; 0]);
 }
+
+#[test]
+fn user_commands_complete_forests_and_users() {
+    let home = Home::new();
+    home.planted(&["--name", "grove"]).exits(0);
+    let keys = home.path().join(".config/morpheus/clients/grove");
+    std::fs::create_dir_all(&keys).unwrap();
+    std::fs::write(keys.join("shop.nk"), "").unwrap();
+    assert_eq!(offered(&home, &["morpheus", "user", "sh"]), ["show"]);
+    for command in ["add", "show", "remove"] {
+        assert_eq!(offered(&home, &["morpheus", "user", command, "g"]), ["grove"]);
+        assert_eq!(offered(&home, &["morpheus", "user", command, "grove", ""]), ["shop"]);
+    }
+}

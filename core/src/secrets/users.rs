@@ -16,6 +16,8 @@ const NKEY: char = 'U';
 const LONGEST_NAME: usize = 64;
 /// No subject is longer, in bytes.
 const LONGEST_SUBJECT: usize = 256;
+/// Default inbox prefix of the NATS client libraries.
+const DEFAULT_INBOX: &str = "_INBOX";
 
 /// A user's name: letters, digits, `-` and `_`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,6 +26,13 @@ pub struct UserName(String);
 /// What a client publishes to, or listens to: words between dots, `*` for any word, `>` for any that follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject(String);
+
+/// Prefix of the subjects on which a client receives replies, such as `_INBOX` or `_INBOX_shop`.
+///
+/// Its first token is `_INBOX` or starts with `_INBOX_`, and it has no wildcards. It therefore never covers `$JS.API`,
+/// `$SYS` or an application's subjects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InboxPrefix(String);
 
 /// The public half of a user's nkey.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +69,38 @@ impl FromStr for Subject {
     }
 }
 
+impl Subject {
+    /// Returns `>`, which matches every subject.
+    #[must_use]
+    pub fn all() -> Self {
+        Self(">".to_owned())
+    }
+}
+
+impl FromStr for InboxPrefix {
+    type Err = Malformed;
+
+    /// Parses a prefix. A trailing `.>` is accepted and dropped.
+    fn from_str(text: &str) -> Result<Self, Malformed> {
+        let prefix = text.strip_suffix(".>").unwrap_or(text);
+        let suffix = prefix.strip_prefix(DEFAULT_INBOX);
+        let is_inbox = suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '_']));
+        let is_literal = prefix.parse::<Subject>().is_ok() && !prefix.contains(['*', '>']);
+        (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(Malformed(
+            "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow other reply subjects \
+             with --publish",
+        ))
+    }
+}
+
+impl InboxPrefix {
+    /// Returns the wildcard subject that matches every inbox with this prefix, such as `_INBOX.>`.
+    #[must_use]
+    pub fn wildcard(&self) -> String {
+        format!("{self}.>")
+    }
+}
+
 impl FromStr for PublicKey {
     type Err = Malformed;
 
@@ -88,23 +129,72 @@ macro_rules! text {
     )*};
 }
 
-text! { UserName Subject PublicKey }
+text! { UserName Subject InboxPrefix PublicKey }
 
-/// What a user may do; where both lists are empty, everything.
+/// A user's permissions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Permissions {
+    /// The user may publish and subscribe to every subject, including the JetStream API.
+    Unrestricted,
+    /// The user may use only the listed subjects and its own inbox ([`User::inbox`]).
+    Limited(AllowLists),
+}
+
+/// The subjects that a limited user may use. An empty list allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Permissions {
-    /// To publish to.
+pub struct AllowLists {
+    /// Subjects that the user may publish to.
     pub publish: Vec<Subject>,
-    /// To listen to; answers to its own questions it gets in any case, at [`User::inbox`].
+    /// Subjects that the user may subscribe to.
     pub subscribe: Vec<Subject>,
+    /// Inboxes that the user may publish to, in order to answer requests.
+    pub respond: Vec<InboxPrefix>,
 }
 
 impl Permissions {
-    /// Is there anything that it may not do?
+    /// Returns the allow lists, or `None` for an unrestricted user.
     #[must_use]
-    pub fn are_limited(&self) -> bool {
-        !self.publish.is_empty() || !self.subscribe.is_empty()
+    pub fn limits(&self) -> Option<&AllowLists> {
+        match self {
+            Self::Unrestricted => None,
+            Self::Limited(lists) => Some(lists),
+        }
     }
+
+    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form that is stored on the share
+    /// and printed by `morpheus user`. The lists of an unrestricted user are empty.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let lists = self.limits().cloned().unwrap_or_default();
+        json!({
+            "unrestricted": *self == Self::Unrestricted,
+            "publish": lists.publish.iter().map(Subject::as_str).collect::<Value>(),
+            "subscribe": lists.subscribe.iter().map(Subject::as_str).collect::<Value>(),
+            "respond": lists.respond.iter().map(InboxPrefix::as_str).collect::<Value>(),
+        })
+    }
+
+    /// Parses the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry never gains permissions.
+    fn from_json(entry: &Value) -> Option<Self> {
+        let lists = AllowLists {
+            publish: parse_list(&entry["publish"])?,
+            subscribe: parse_list(&entry["subscribe"])?,
+            respond: parse_list(&entry["respond"])?,
+        };
+        match entry["unrestricted"] {
+            Value::Null | Value::Bool(false) => Some(Self::Limited(lists)),
+            Value::Bool(true) if lists == AllowLists::default() => Some(Self::Unrestricted),
+            _ => None,
+        }
+    }
+}
+
+/// Parses an array of strings. Null is an empty list, and any invalid item makes the result `None`.
+fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
+    if list.is_null() {
+        return Some(Vec::new());
+    }
+    list.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect()
 }
 
 /// A client from outside.
@@ -119,11 +209,14 @@ pub struct User {
 }
 
 impl User {
-    /// What begins the subjects at which it hears answers: those of one who may not do everything are its own, for at the
-    /// usual ones everybody hears what is meant for others.
+    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix, because
+    /// a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
-    pub fn inbox(&self) -> String {
-        if self.permissions.are_limited() { format!("_INBOX_{}", self.name) } else { "_INBOX".to_owned() }
+    pub fn inbox(&self) -> InboxPrefix {
+        match self.permissions {
+            Permissions::Unrestricted => InboxPrefix(DEFAULT_INBOX.to_owned()),
+            Permissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
+        }
     }
 }
 
@@ -173,6 +266,12 @@ impl Secrets {
         }
         let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(text).collect());
         Clients { users, from, unreadable }
+    }
+
+    /// Returns whether an entry is stored under `name`, even one that [`Self::clients`] rejects as invalid.
+    #[must_use]
+    pub fn has_user_entry(&self, name: &UserName) -> bool {
+        self.text.get(KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
     }
 
     /// With this user, in place of any of the same name; itself `None` where nothing changes.
@@ -225,12 +324,9 @@ fn object(value: &mut Value) -> &mut Map<String, Value> {
 }
 
 fn json(user: &User) -> Value {
-    let Permissions { publish, subscribe } = &user.permissions;
-    json!({"nkey": user.key.as_str(), "publish": words(publish), "subscribe": words(subscribe)})
-}
-
-fn words(subjects: &[Subject]) -> Vec<&str> {
-    subjects.iter().map(Subject::as_str).collect()
+    let mut entry = user.permissions.to_json();
+    entry["nkey"] = user.key.as_str().into();
+    entry
 }
 
 fn users_json(users: &[User]) -> Value {
@@ -238,11 +334,7 @@ fn users_json(users: &[User]) -> Value {
 }
 
 fn read((name, value): (&String, &Value)) -> Option<User> {
-    let list = |key: &str| match value.get(key) {
-        None | Some(Value::Null) => Some(Vec::new()),
-        Some(list) => list.as_array()?.iter().map(|subject| subject.as_str()?.parse().ok()).collect(),
-    };
-    let permissions = Permissions { publish: list("publish")?, subscribe: list("subscribe")? };
+    let permissions = Permissions::from_json(value)?;
     Some(User { name: name.parse().ok()?, key: value.get("nkey")?.as_str()?.parse().ok()?, permissions })
 }
 
@@ -262,7 +354,7 @@ mod tests {
 
     fn user(name: &str, publish: &[&str]) -> User {
         let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
-        let permissions = Permissions { publish, subscribe: Vec::new() };
+        let permissions = Permissions::Limited(AllowLists { publish, ..AllowLists::default() });
         User { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
     }
 
@@ -319,6 +411,9 @@ mod tests {
             json!({"app": {"nkey": NKEY, "publish": ["a b"]}}),
             json!({"app": {"nkey": NKEY, "subscribe": "all"}}),
             json!({"app": {"nkey": NKEY, "publish": ["a.>.b"]}}),
+            json!({"app": {"nkey": NKEY, "respond": ["$JS.API"]}}),
+            json!({"app": {"nkey": NKEY, "unrestricted": "false"}}),
+            json!({"app": {"nkey": NKEY, "unrestricted": true, "publish": ["a"]}}),
             json!(["app"]),
         ] {
             let found = users(wrong.clone());
@@ -326,6 +421,45 @@ mod tests {
         }
         let twice = users(json!({"app": good, "copy": good, "shop": {"nkey": key()}}));
         assert_eq!((twice.users.len(), &*twice.unreadable[0]), (2, "copy"));
+    }
+
+    #[test]
+    fn permissions_survive_a_round_trip_through_json() {
+        let responder = AllowLists { respond: vec!["_INBOX".parse().unwrap()], ..AllowLists::default() };
+        for permissions in [
+            Permissions::Unrestricted,
+            Permissions::Limited(AllowLists::default()),
+            Permissions::Limited(responder),
+        ] {
+            assert_eq!(Permissions::from_json(&permissions.to_json()), Some(permissions));
+        }
+    }
+
+    #[test]
+    fn entry_with_a_misspelled_list_grants_nothing() {
+        let permissions = Permissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
+        assert_eq!(permissions, Some(Permissions::Limited(AllowLists::default())));
+    }
+
+    #[test]
+    fn inbox_prefix_accepts_inbox_subjects() {
+        for (text, wildcard) in [
+            ("_INBOX", "_INBOX.>"),
+            ("_INBOX.>", "_INBOX.>"),
+            ("_INBOX_shop", "_INBOX_shop.>"),
+            ("_INBOX.billing", "_INBOX.billing.>"),
+        ] {
+            assert_eq!(text.parse::<InboxPrefix>().unwrap().wildcard(), wildcard);
+        }
+    }
+
+    #[test]
+    fn inbox_prefix_rejects_wildcards_and_other_subjects() {
+        let wildcards = [">", "*", "*.>", "_INBOX.*", "_INBOX_*", "_INBOX.>.>"];
+        let others = ["", "$JS.API", "$SYS", "$KV.a", "_R_", "orders", "_INBOXES", "_INBOX.", "_INBOX_a b"];
+        for text in wildcards.into_iter().chain(others) {
+            assert!(text.parse::<InboxPrefix>().is_err(), "{text}");
+        }
     }
 
     proptest! {

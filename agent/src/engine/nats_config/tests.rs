@@ -1,7 +1,7 @@
 use std::ffi::OsStr;
 
 use forest_core::registry::Document;
-use forest_core::secrets::{Permissions, Record, Secrets};
+use forest_core::secrets::{AllowLists, Permissions, Record, Secrets};
 use proptest::prelude::*;
 
 use super::*;
@@ -82,16 +82,44 @@ fn a_witness_has_no_tag_and_no_monitor() {
     assert!(text.contains("unique_tag: \"node:\""));
 }
 
-#[test]
-fn a_front_lets_in_its_users_and_nobody_else() {
+fn external_user(name: &str, permissions: Permissions) -> User {
     let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-    let subjects = |list: &[&str]| list.iter().map(|subject| subject.parse().unwrap()).collect();
-    let user = |name: &str, publish: &[&str], subscribe: &[&str]| User {
-        name: name.parse().unwrap(),
-        key: key.parse().unwrap(),
-        permissions: Permissions { publish: subjects(publish), subscribe: subjects(subscribe) },
+    User { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
+}
+
+fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> User {
+    let lists = AllowLists {
+        publish: publish.iter().map(|subject| subject.parse().unwrap()).collect(),
+        subscribe: subscribe.iter().map(|subject| subject.parse().unwrap()).collect(),
+        respond: respond.iter().map(|prefix| prefix.parse().unwrap()).collect(),
     };
-    let users = [user("app", &[], &[]), user("shop", &["orders.>"], &[]), user("screen", &[], &["news.*"])];
+    external_user(name, Permissions::Limited(lists))
+}
+
+#[test]
+fn responder_gets_publish_permissions_on_inboxes_instead_of_allow_responses() {
+    let user = limited_user("clock", &["ticks"], &["time"], &["_INBOX", "_INBOX_shop"]);
+    assert_eq!(
+        permissions(&user),
+        r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
+    );
+}
+
+#[test]
+fn limited_user_with_empty_lists_may_only_subscribe_to_its_inbox() {
+    assert_eq!(
+        permissions(&limited_user("idle", &[], &[], &[])),
+        r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
+    );
+}
+
+#[test]
+fn ingress_server_config_lists_each_user_with_its_permissions() {
+    let users = [
+        external_user("app", Permissions::Unrestricted),
+        limited_user("shop", &["orders.>"], &[], &[]),
+        limited_user("screen", &[], &["news.*"], &[]),
+    ];
     let file = |name: &str| (PathBuf::from(name), Secret::from(String::new()));
     let tls =
         Tls { own: file("/run/routes.pem"), authority: file("/run/ca.pem"), digest: "c0ffee".to_owned() };
@@ -102,8 +130,8 @@ fn a_front_lets_in_its_users_and_nobody_else() {
     authorization {
       users: [
         {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4"}
-        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {allow: ["orders.>"]}, subscribe: {allow: ["_INBOX_shop.>"]}, allow_responses: {max: 1000, expires: "5m"}}}
-        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["news.*", "_INBOX_screen.>"]}, allow_responses: {max: 1000, expires: "5m"}}}
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {allow: ["orders.>"]}, subscribe: {allow: ["_INBOX_shop.>"]}}}
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["news.*", "_INBOX_screen.>"]}}}
       ]
     }
     tls {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
-use async_nats::{Client, ConnectOptions, Message};
+use async_nats::{Client, ConnectOptions, Message, Subscriber};
 use forest_tests::client::Client as Local;
 use forest_tests::client::make;
 use forest_tests::nats;
@@ -14,7 +14,7 @@ use forest_tests::process::signal;
 use forest_tests::wait::until;
 use futures::StreamExt as _;
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
@@ -73,6 +73,95 @@ async fn publish(client: &Client, subject: &'static str) {
     timeout(PATIENCE, publish).await.expect("it is published");
 }
 
+/// Plants the one-node forest `grove`.
+fn one_node_forest() -> Laptop {
+    let laptop = Laptop::new();
+    laptop.done(&["plant", "local", "small", "--name", "grove"]);
+    laptop
+}
+
+/// Runs `user add` with `flags` and returns its JSON output.
+fn add_user(laptop: &Laptop, name: &str, flags: &[&str]) -> Value {
+    let added = laptop.done(&[&["user", "add", "grove", name], flags].concat());
+    schema::check("user-add", &added);
+    added
+}
+
+async fn connect_as(laptop: &Laptop, name: &str) -> Client {
+    Context::of(laptop, &format!("grove.{name}")).connect(true).await.unwrap()
+}
+
+async fn next_message(subscriber: &mut Subscriber) -> Message {
+    timeout(PATIENCE, subscriber.next()).await.expect("a message arrives in time").unwrap()
+}
+
+/// Sends a request on `work` with the subject `reply`, lets `worker` answer it, and returns whether the answer arrived.
+///
+/// `requester` must be unrestricted. `worker` must be allowed to subscribe to `work` and to publish to `done`. Both must be
+/// connected to the same server.
+async fn reply_is_delivered(requester: &Client, worker: &Client, reply: &'static str) -> bool {
+    let mut observed = requester.subscribe(">").await.unwrap();
+    // `flush` does not wait for the server. A message that comes back proves that the subscription is active.
+    requester.publish("ready", "".into()).await.unwrap();
+    while next_message(&mut observed).await.subject.as_str() != "ready" {}
+    let mut requests = worker.subscribe("work").await.unwrap();
+    worker.publish("done", "".into()).await.unwrap();
+    while next_message(&mut observed).await.subject.as_str() != "done" {}
+
+    requester.publish_with_reply("work", reply, "".into()).await.unwrap();
+    let request = next_message(&mut requests).await;
+    worker.publish(request.reply.unwrap(), "answer".into()).await.unwrap();
+    // The server preserves the order of one client's messages, so an answer that was allowed arrives before `done`.
+    worker.publish("done", "".into()).await.unwrap();
+    loop {
+        match next_message(&mut observed).await.subject.as_str() {
+            "done" => return false,
+            subject if subject == reply => return true,
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn limited_user_can_reply_only_to_the_inboxes_granted_by_respond() {
+    let laptop = one_node_forest();
+    add_user(&laptop, "app", &[]);
+    add_user(&laptop, "worker", &["--subscribe", "work", "--publish", "done"]);
+    Runtime::new().unwrap().block_on(async {
+        let app = connect_as(&laptop, "app").await;
+        let worker = connect_as(&laptop, "worker").await;
+        assert!(!reply_is_delivered(&app, &worker, "canary").await);
+        assert!(!reply_is_delivered(&app, &worker, "_INBOX.1").await);
+
+        add_user(&laptop, "worker", &["--respond"]);
+        assert!(reply_is_delivered(&app, &worker, "_INBOX.1").await);
+        assert!(!reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
+        assert!(!reply_is_delivered(&app, &worker, "canary").await);
+
+        add_user(&laptop, "worker", &["--respond=_INBOX_shop"]);
+        assert!(reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
+
+        add_user(&laptop, "worker", &["--no-respond"]);
+        assert!(!reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
+    });
+}
+
+#[test]
+fn user_add_without_flags_keeps_the_key_and_the_permissions() {
+    let laptop = one_node_forest();
+    add_user(&laptop, "shop", &["--publish", "orders.>", "--respond"]);
+    let before = laptop.done(&["user", "show", "grove", "shop"]);
+    schema::check("user-show", &before);
+
+    let added = add_user(&laptop, "shop", &[]);
+
+    let expected =
+        json!({"unrestricted": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
+    assert_eq!(added["permissions"], expected);
+    assert_eq!(laptop.done(&["user", "show", "grove", "shop"]), before);
+    assert_eq!(Context::of(&laptop, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
+}
+
 /// What `client` hears first of what `limited` tries to say.
 async fn heard_of(client: &Client, limited: &Client) -> String {
     // Among all are advisories of the servers, and replies to others.
@@ -112,7 +201,7 @@ fn let_in_and_out(server: &Path) {
     laptop.done(&["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"]);
     let listed = laptop.done(&["user", "list", "grove"]);
     schema::check("user-list", &listed);
-    assert_eq!(listed["users"][1]["publish"][0], "orders.>", "{listed:#}");
+    assert_eq!(listed["users"][1]["permissions"]["publish"][0], "orders.>", "{listed:#}");
     assert_eq!(fronts(&laptop).len(), 3);
     laptop.went_on(&engines);
 

@@ -1,0 +1,156 @@
+//! The permission flags of `user add`, and the text that describes a user's permissions. This module does no I/O.
+
+use std::fmt::Display;
+
+use clap::Args;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::secrets::{AllowLists, InboxPrefix, Permissions, Subject, User};
+
+use crate::failure::Failure;
+use crate::shell;
+
+/// Requested changes to a user's permissions.
+#[derive(Debug, Args)]
+pub(super) struct PermissionFlags {
+    /// Allow publishing to this subject, such as `orders.>`; repeatable; replaces the publish list
+    #[arg(long, value_name = "SUBJECT")]
+    publish: Vec<Subject>,
+    /// Allow subscribing to this subject; repeatable; replaces the subscribe list
+    #[arg(long, value_name = "SUBJECT")]
+    subscribe: Vec<Subject>,
+    /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the limited user
+    /// NAME; repeatable; replaces the respond list
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "_INBOX")]
+    respond: Vec<InboxPrefix>,
+    /// Empty the publish list
+    #[arg(long, conflicts_with = "publish")]
+    no_publish: bool,
+    /// Empty the subscribe list
+    #[arg(long, conflicts_with = "subscribe")]
+    no_subscribe: bool,
+    /// Empty the respond list
+    #[arg(long, conflicts_with = "respond")]
+    no_respond: bool,
+    /// Remove all limits: allow every subject, including the JetStream API
+    #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond"])]
+    unrestricted: bool,
+}
+
+impl PermissionFlags {
+    /// Returns whether any flag replaces or empties a list.
+    pub(super) fn changes_a_list(&self) -> bool {
+        self.changes_publish() || self.changes_subscribe() || self.changes_respond()
+    }
+
+    fn changes_publish(&self) -> bool {
+        self.no_publish || !self.publish.is_empty()
+    }
+
+    fn changes_subscribe(&self) -> bool {
+        self.no_subscribe || !self.subscribe.is_empty()
+    }
+
+    fn changes_respond(&self) -> bool {
+        self.no_respond || !self.respond.is_empty()
+    }
+
+    /// Returns the permissions that result from applying the flags to `current`, which is `None` for a new user.
+    ///
+    /// # Errors
+    /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission.
+    pub(super) fn apply(&self, current: Option<&Permissions>) -> Result<Permissions, Failure> {
+        if self.unrestricted {
+            return Ok(Permissions::Unrestricted);
+        }
+        let mut lists = match current {
+            None if !self.changes_a_list() => return Ok(Permissions::Unrestricted),
+            None => AllowLists::default(),
+            Some(Permissions::Limited(lists)) => lists.clone(),
+            Some(Permissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
+                let message = "--no-respond has no effect on an unrestricted user, which may publish to every subject; \
+                               add --publish SUBJECT or --no-publish";
+                return Err(Failure::new(Reason::Usage, message));
+            }
+            Some(Permissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
+                return Ok(Permissions::Unrestricted);
+            }
+            Some(Permissions::Unrestricted) => AllowLists {
+                publish: vec![Subject::all()],
+                subscribe: vec![Subject::all()],
+                respond: Vec::new(),
+            },
+        };
+        if self.changes_publish() {
+            lists.publish.clone_from(&self.publish);
+        }
+        if self.changes_subscribe() {
+            lists.subscribe.clone_from(&self.subscribe);
+        }
+        if self.changes_respond() {
+            lists.respond.clone_from(&self.respond);
+        }
+        Ok(Permissions::Limited(lists))
+    }
+}
+
+/// Describes `permissions` in one line, such as `publish orders.>; subscribe (none); respond _INBOX.>`.
+pub(super) fn summary(permissions: &Permissions) -> String {
+    let Some(lists) = permissions.limits() else {
+        return "unrestricted (every subject, including the JetStream API)".to_owned();
+    };
+    format!(
+        "publish {}; subscribe {}; respond {}",
+        join_or_none(lists.publish.iter()),
+        join_or_none(lists.subscribe.iter()),
+        join_or_none(lists.respond.iter().map(InboxPrefix::wildcard))
+    )
+}
+
+fn join_or_none(items: impl Iterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.map(|item| item.to_string()).collect();
+    if items.is_empty() { "(none)".to_owned() } else { items.join(" ") }
+}
+
+/// Returns a sentence for each list of a limited user that allows more than it appears to.
+///
+/// The reasons are in docs/security.md, "Limits of user permissions".
+pub(super) fn warnings(permissions: &Permissions) -> Vec<String> {
+    let Some(lists) = permissions.limits() else { return Vec::new() };
+    let mut warnings = Vec::new();
+    if let Some(subject) = find_by_first_token(&lists.publish, &["$JS", "*", ">"]) {
+        warnings.push(format!(
+            "publishing to `{subject}` may reach the JetStream API, through which this user could purge or delete any stream"
+        ));
+    }
+    if let Some(subject) = find_by_first_token(&lists.subscribe, &["_INBOX", "*", ">"]) {
+        warnings
+            .push(format!("subscribing to `{subject}` may let this user read the replies to other clients"));
+    }
+    warnings
+}
+
+fn find_by_first_token<'a>(subjects: &'a [Subject], tokens: &[&str]) -> Option<&'a Subject> {
+    subjects
+        .iter()
+        .find(|subject| subject.as_str().split('.').next().is_some_and(|first| tokens.contains(&first)))
+}
+
+/// Returns the shell command that creates `user` with its current permissions.
+pub(super) fn add_command(forest: &ForestId, user: &User) -> String {
+    let mut words = vec![format!("morpheus user add {forest} {}", user.name)];
+    // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
+    let flag = |name: &str, value: &str| format!("--{name}={}", shell::quoted(value));
+    match &user.permissions {
+        Permissions::Unrestricted => words.push("--unrestricted".to_owned()),
+        Permissions::Limited(lists) if *lists == AllowLists::default() => {
+            words.push("--no-publish".to_owned())
+        }
+        Permissions::Limited(lists) => {
+            words.extend(lists.publish.iter().map(|subject| flag("publish", subject.as_str())));
+            words.extend(lists.subscribe.iter().map(|subject| flag("subscribe", subject.as_str())));
+            words.extend(lists.respond.iter().map(|prefix| flag("respond", prefix.as_str())));
+        }
+    }
+    words.join(" ")
+}

@@ -1,9 +1,15 @@
 //! The subcommands of `xtask`.
 
+use crate::nats_server::{self, PinnedServer};
+
 /// Development tasks for forest-agent and morpheus.
 #[derive(clap::Parser)]
 #[command(name = "xtask")]
 pub(crate) enum Task {
+    /// Show a three-node forest and a single agent, using the two programs next to this executable.
+    Demo,
+    /// Install the newest and the oldest supported nats-server into .tools/ and print their paths.
+    Tools,
     /// Regenerate docs/commands.md from the command lines of both programs.
     #[cfg(feature = "manual")]
     Manual,
@@ -19,10 +25,19 @@ impl Task {
     /// Runs the task to completion.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
+            Self::Demo => crate::demo::run(),
+            Self::Tools => install_servers(),
             #[cfg(feature = "manual")]
             Self::Manual => crate::manual::write_command_reference(),
             #[cfg(feature = "manual")]
             Self::ManPages { directory } => crate::manual::write_man_pages(&directory),
         }
     }
+}
+
+fn install_servers() -> anyhow::Result<()> {
+    for server in [PinnedServer::Newest, PinnedServer::OldestSupported] {
+        println!("{}", nats_server::install(server)?.display());
+    }
+    Ok(())
 }

@@ -6,6 +6,7 @@
 )]
 
 mod cli;
+mod demo;
 #[cfg(any(test, feature = "manual"))]
 mod manual;
 mod workspace;

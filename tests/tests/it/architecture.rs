@@ -29,6 +29,25 @@ fn crates_import_only_what_they_may() {
     }
 }
 
+/// `make demo` builds xtask together with the two programs. Another dependency or feature could change how their shared
+/// dependencies are compiled, and a later build of the programs alone would then compile those again.
+#[test]
+fn xtask_requires_only_dependencies_of_the_two_programs() {
+    let manifests = ["agent/Cargo.toml", "cli/Cargo.toml", "xtask/Cargo.toml"].map(read);
+    let [agent, cli, xtask] = manifests.each_ref().map(|manifest| {
+        let section = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
+        section.take_while(|line| !line.starts_with('[')).collect::<Vec<_>>()
+    });
+    assert!(!xtask.is_empty());
+    let programs = ["forest-agent.workspace = true", "morpheus.workspace = true"];
+    for line in xtask.iter().filter(|line| line.contains('=') && !line.contains("optional = true")) {
+        assert!(
+            agent.contains(line) || cli.contains(line) || programs.contains(line),
+            "neither program declares `{line}`; put it behind a feature of xtask"
+        );
+    }
+}
+
 #[test]
 fn modules_import_from_the_floors_below_alone() {
     let drawn = drawn_floors();

@@ -1,0 +1,126 @@
+//! The first part of the demo: morpheus plants a three-node forest, repairs it after a crash and tears it down.
+
+use std::ops::Range;
+
+use anyhow::{Context as _, ensure};
+use async_nats::{HeaderMap, jetstream};
+
+use super::sandbox::{MORPHEUS, Sandbox};
+use super::{print_heading, retry};
+
+const STREAM: &str = "DEMO";
+/// How many messages are published before the crash, and again after it.
+const BATCH_SIZE: u64 = 100;
+
+pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
+    print_heading(
+        "Plant a forest: a real three-node NATS cluster on this machine, without Docker or an account.",
+    );
+    let server = sandbox.server().to_string_lossy();
+    let plant = ["plant", "local", "medium", "--name", "grove", "--yes", "--engine-binary", &server];
+    sandbox.show(MORPHEUS, &plant).await?;
+
+    print_heading("Check its health. morpheus queries the agent of each node.");
+    wait_until_healthy(sandbox).await?;
+    sandbox.show(MORPHEUS, &["status", "grove"]).await?;
+
+    print_heading(
+        "Check its load. `grow --nodes N` would add nodes, and `grow --auto` would decide by the load.",
+    );
+    sandbox.show(MORPHEUS, &["grow", "grove"]).await?;
+
+    let url = first_client_url(sandbox).await?;
+    print_heading(&format!(
+        "An application connects to {url}, creates a stream with three replicas and publishes {BATCH_SIZE} messages."
+    ));
+    let client = retry("a connection", async || Ok(async_nats::connect(&url).await?)).await?;
+    let jetstream = jetstream::new(client);
+    create_stream(&jetstream).await?;
+    publish(&jetstream, 0..BATCH_SIZE).await?;
+    println!("    Messages acknowledged by a quorum: {}", count_messages(&jetstream).await?);
+
+    print_heading(
+        "Simulate a power failure: kill the agent and the NATS server of grove-node-2 with SIGKILL.",
+    );
+    let node_directory = sandbox.path().join("morpheus/local/forests/grove/grove-node-2");
+    ensure!(sandbox.kill_processes(&node_directory) > 0, "no process runs in {}", node_directory.display());
+
+    print_heading("morpheus reports which node failed, why, and what to do next.");
+    let status = sandbox.show_unchecked(MORPHEUS, &["status", "grove"]).await?;
+    ensure!(!status.success(), "`morpheus status` did not report the failed node");
+
+    print_heading(&format!(
+        "Meanwhile, the application publishes {BATCH_SIZE} more messages to the other two nodes."
+    ));
+    publish(&jetstream, BATCH_SIZE..2 * BATCH_SIZE).await?;
+    println!("    Messages in the stream: {}", count_messages(&jetstream).await?);
+
+    print_heading("Run the suggested command to restart the failed node.");
+    sandbox.show(MORPHEUS, &["grow", "grove", "--repair"]).await?;
+
+    print_heading("The node catches up, and all three nodes are healthy again.");
+    wait_until_healthy(sandbox).await?;
+    sandbox.show(MORPHEUS, &["status", "grove"]).await?;
+    let stored = count_messages(&jetstream).await?;
+    ensure!(stored == 2 * BATCH_SIZE, "the stream has {stored} of {} messages", 2 * BATCH_SIZE);
+    println!("    Messages in the stream: {stored}. None was lost.");
+    drop(jetstream);
+
+    print_heading("Tear the forest down.");
+    sandbox.show(MORPHEUS, &["teardown", "grove", "--yes"]).await?;
+    sandbox.ensure_no_processes()?;
+    println!("    No process is left running.");
+    Ok(())
+}
+
+async fn wait_until_healthy(sandbox: &Sandbox) -> anyhow::Result<()> {
+    retry("all nodes to be healthy", async || {
+        let output = sandbox.output(MORPHEUS, &["status", "grove"]).await?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the URL of grove-node-1, which stays up throughout the demo.
+async fn first_client_url(sandbox: &Sandbox) -> anyhow::Result<String> {
+    let output = sandbox.output(MORPHEUS, &["status", "grove", "--json"]).await?;
+    let status: serde_json::Value =
+        serde_json::from_slice(&output.stdout).context("`morpheus status --json` printed invalid JSON")?;
+    let url = status["client_urls"][0].as_str().context("`morpheus status --json` lists no client URL")?;
+    Ok(url.to_owned())
+}
+
+async fn create_stream(jetstream: &jetstream::Context) -> anyhow::Result<()> {
+    let config = jetstream::stream::Config {
+        name: STREAM.to_owned(),
+        subjects: vec!["demo.>".to_owned()],
+        num_replicas: 3,
+        ..Default::default()
+    };
+    retry("the stream to be created", async || Ok(jetstream.get_or_create_stream(config.clone()).await?))
+        .await?;
+    Ok(())
+}
+
+/// Publishes one message per number and waits for each acknowledgement.
+///
+/// A publish fails while the stream elects a new leader, so it is retried. The number is the message ID, which lets
+/// the server discard the duplicate if only the acknowledgement was lost.
+async fn publish(jetstream: &jetstream::Context, numbers: Range<u64>) -> anyhow::Result<()> {
+    for number in numbers {
+        retry("an acknowledgement", async || {
+            let mut headers = HeaderMap::new();
+            headers.insert("Nats-Msg-Id", number.to_string());
+            let subject = format!("demo.{number}");
+            Ok(jetstream.publish_with_headers(subject, headers, "hello".into()).await?.await?)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn count_messages(jetstream: &jetstream::Context) -> anyhow::Result<u64> {
+    retry("the stream's state", async || Ok(jetstream.get_stream(STREAM).await?.cached_info().state.messages))
+        .await
+}

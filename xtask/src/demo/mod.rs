@@ -1,0 +1,73 @@
+//! `make demo`: shows a three-node forest and then a single agent, with the commands that a user would type.
+//!
+//! The demo listens on loopback addresses only and writes only below a temporary directory. It stops every process
+//! that it started, also after an error, Ctrl-C, SIGTERM or SIGHUP.
+
+mod forest;
+mod sandbox;
+mod single_node;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::sandbox::Sandbox;
+use crate::nats_server::{self, PinnedServer};
+
+/// Far longer than any step takes on a slow machine, so reaching it means that the step hangs.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Installs the newest pinned nats-server and runs the demo with the two programs next to this executable.
+pub(crate) fn run() -> anyhow::Result<()> {
+    let server = nats_server::install(PinnedServer::Newest)?;
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
+    runtime.block_on(async {
+        // The handlers are installed first, so that no signal can skip the sandbox's cleanup.
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut hangup = signal(SignalKind::hangup())?;
+        let sandbox = Sandbox::new(&server)?;
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => bail!("the demo was interrupted"),
+            _ = terminate.recv() => bail!("the demo was terminated"),
+            _ = hangup.recv() => bail!("the demo's terminal was closed"),
+            result = show(&sandbox) => result.context("the demo failed"),
+        }
+    })
+}
+
+async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
+    forest::show(sandbox).await?;
+    single_node::show(sandbox).await?;
+    print_heading(
+        "The demo is complete. Continue with README.md, `morpheus --help` or `forest-agent --help`.",
+    );
+    Ok(())
+}
+
+/// Repeats `attempt` until it succeeds. After [`STEP_TIMEOUT`], returns its last error with `goal` as context.
+async fn retry<T>(goal: &str, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let started = Instant::now();
+    loop {
+        match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(error) if started.elapsed() > STEP_TIMEOUT => {
+                return Err(error.context(format!("timed out waiting for {goal}")));
+            }
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+fn print_heading(text: &str) {
+    println!("\n==> {text}");
+}
+
+fn print_indented(text: &str) {
+    for line in text.lines() {
+        println!("    {line}");
+    }
+}

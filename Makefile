@@ -5,9 +5,6 @@
 # The servers that tests run with, `:` between their paths.
 NATS = FOREST_TEST_NATS="$$(ls -d $(CURDIR)/.tools/nats-server-* | paste -sd:)"
 
-# The two programs, and of the test kit what is named behind it.
-BUILD = cargo build --locked -p forest-agent -p morpheus -p forest-tests --bin forest-agent --bin morpheus
-
 # Whole forests and machines run the two programs as people build them: unoptimised, these took more than half of the processors'
 # time. BUILT=debug: those of `make test`, which are built sooner, check for overflows and tell where they panic.
 BUILT ?= release
@@ -20,7 +17,7 @@ $(if $(filter command line,$(origin FLOW)),$(error FLOW would choose nothing, an
 NEXTEST = tools/nextest.py run --workspace --locked
 
 .PHONY: help demo dist installed fresh newcomer test webdav forests hunt chaos leave versions lint fmt doc deny bench cloud fuzz tools test-tools \
-	build-tools programs alerts manual book pictures vm vm-tools
+	build-tools programs alerts manual book pictures vm
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -31,15 +28,15 @@ fresh: ## make test in roots that hold the smallest Debian and Rust, nothing els
 newcomer: ## README's commands typed by an ordinary user in such a root; their screens go to docs/transcripts (needs root)
 	tools/fresh.sh newcomer $(SUITE)
 
-dist: build-tools ## Debian packages and a tarball of both programs, in dist/
+dist: ## build Debian packages and a tarball of both programs in dist/
 	tools/dist.sh
 
 installed: dist ## those packages installed, used and removed on Debians without Rust (needs root; SUITE="bookworm trixie")
 	tools/fresh.sh installed $(SUITE)
 
-demo: tools ## a forest of three on this machine, and what a node is made of, with a real nats-server
-	$(BUILD) --bin demo
-	$(NATS) target/debug/demo
+demo: ## show a three-node forest and a single agent on this machine, with a real nats-server
+	cargo build --locked --release -p forest-agent -p morpheus -p xtask
+	target/release/xtask demo
 
 test: test-tools ## what gates a change: all but whole forests and the long forms, with both versions of nats-server (FLOWS="PART…": those that bear it in their names)
 	$(NATS) tools/tests.sh default $(FLOWS)
@@ -69,29 +66,28 @@ versions: test-tools programs ## forests upgraded and taken back between three v
 cloud: test-tools programs ## a laptop killed after every single call of the provider's API, in turn
 	$(PROGRAMS) FOREST_CLOUD_STRIDE=1 $(NEXTEST) $(ALOUD) hetzner_cloud::killed
 
-alerts: tools ## Prometheus looks at a real forest by the alert rules, and one node dies
-	$(BUILD)
+alerts: tools ## check the Prometheus alert rules against a real forest with injected faults
+	cargo build --locked --workspace
 	tools/alerts.sh
 
-manual: build-tools ## docs/commands.md anew, from the command lines of both programs
-	cargo run --quiet --locked -p xtask --features manual -- manual
+manual: ## regenerate docs/commands.md from the command lines of both programs
+	cargo build --locked --workspace --all-targets --all-features
+	target/debug/xtask manual
 
-book: build-tools ## the documents as a book, in target/book; fails where a link leads nowhere
+book: ## build the documentation in target/book and check its links
 	tools/book.sh
 
-pictures: test-tools ## looks at the page of a real forest with a browser, and takes the pictures of docs/pictures anew
-	$(BUILD)
+pictures: tools ## regenerate docs/pictures from a real forest (needs root, Chromium and tmux)
+	cargo build --locked --workspace
 	tools/pictures.sh
 
-vm-tools: tools
-	@tools/install.sh oldest
-	@tools/install.sh vm
-	@if [ "$$(id -u)" = 0 ]; then tools/vm-image.sh >/dev/null; fi
-
-# With the tests: then libraries have the same features as for `make test`, and nothing is compiled a second time.
-vm: vm-tools programs ## whole virtual machines: cloud-init, systemd, real CIFS (needs root; VM="NAME…" plays those, `classic`, `cloud`, `nimsforest` and `packages` only when named)
-	cargo build --locked --workspace --bins --tests
-	$(PROGRAMS) tools/vm.sh $(VM)
+vm: ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
+	@test "$$(id -u)" = 0 || { echo "make vm creates namespaces, tap devices and mounts; run it as root" >&2; exit 1; }
+	cargo build --locked --workspace --all-targets --all-features
+	target/debug/xtask tools
+	target/debug/xtask install-packages user-mode-linux uml-utilities mmdebstrap xorriso e2fsprogs openssh-client openssl \
+		iproute2 nftables samba apache2 binutils
+	tools/vm.sh $(VM)
 
 lint: build-tools ## formatting and clippy
 	cargo fmt --all --check
@@ -103,7 +99,7 @@ fmt: build-tools ## format the code
 doc: build-tools ## the API's documentation, warnings refused
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --workspace --locked
 
-deny: build-tools ## dependencies: banned crates, licences, sources; advisories, where their database can be had
+deny: ## check dependencies for banned crates, licences, sources and (if the database is reachable) advisories
 	@tools/install.sh deny
 	.tools/cargo-deny-* --locked check bans licenses sources
 	@tools/advisories.sh
@@ -126,17 +122,18 @@ fuzz: build-tools ## libFuzzer on every reader of what others write, five minute
 			target/fuzz/$$reader fuzz/corpus/$$reader || exit 1; \
 	done
 
-bench: test-tools ## figures, in a release build (BENCH=plant: that one alone; FOREST_BEFORE=DIR: beside another build's programs)
+bench: ## run the benchmarks in a release build (BENCH=NAME selects one; FOREST_BEFORE=DIR compares with another build)
 	@tools/install.sh bench
-	$(BUILD) --release --bin bench --bin flood
-	$(NATS) PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)
+	cargo build --locked --release --workspace --all-features
+	target/release/xtask tools
+	PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)
 
 # Those of the debug build come with the tests.
 programs: build-tools ## the two programs as whole forests and machines run them
 	$(if $(filter debug,$(BUILT)),,cargo build --locked --profile $(BUILT) --target-dir target)
 
-tools: build-tools ## put the nats-servers of the tests into .tools/
-	@tools/install.sh nats
+tools: ## install the pinned nats-servers into .tools/
+	cargo xtask tools
 
 # Apache, lighttpd and nginx for WebDAV; ufw and nft for hosts of the tests' own: installing them changes no rule of this machine.
 test-tools: tools

@@ -21,7 +21,7 @@ if [ "$(id -u)" = 0 ]; then
 else
     echo "alerts: a disk that is full is tried as root alone"
 fi
-$morpheus plant local medium --name grove --engine-binary "$(ls -d "$PWD"/.tools/nats-server-2.15*)"
+$morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
 node=$($morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
 curl -fsS -H 'Accept: text/plain' "http://$node:8223/metrics" >"$dir/metrics"
 .tools/promtool check metrics <"$dir/metrics"

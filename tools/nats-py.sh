@@ -1,6 +1,6 @@
 #!/bin/sh
 # A client of nats-py, by its defaults, stays with a node of NimsForest (played by the stand-in) while its engine is
-# killed again and again: what was acknowledged is in the stream. Needs a build of the workspace.
+# killed again and again: what was acknowledged is in the stream. Run `make tools` and `cargo build` first.
 set -eu
 cd "$(dirname "$0")/.."
 dir=$(mktemp -d)
@@ -10,10 +10,8 @@ stop() {
     rm -rf "$dir"
 }
 trap stop EXIT INT TERM
-[ -d .tools/nats-py ] ||
-    python3 -m pip -q install --no-deps --only-binary :all: --require-hashes -r tools/nats-py.txt --target .tools/nats-py
-tools/install.sh between
-server=$(ls -d "$PWD"/.tools/between/nats-server-*)
+tools/install.sh nats-py
+server=$PWD/.tools/nats-server-2.12.8
 cat >"$dir/forest" <<END
 #!/bin/sh
 export STAND_IN_FAULT=server_only STAND_IN_MONITOR=28222 STAND_IN_CLUSTER=26222 STAND_IN_NATS_SERVER=$server

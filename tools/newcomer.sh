@@ -13,12 +13,9 @@ commands() {
         README.md
 }
 
-# What is shown, without cargo's and apt's hundreds of lines, and what a terminal is told about colours and lines to write
-# over.
+# Filters out cargo's and apt's progress lines and terminal control sequences, and appends the rest to the transcript.
 shown() {
-    awk '/^tools: running as root/ { print; apt = 1; next }
-        /^(tools:|cargo |==>)/ { apt = 0 }
-        !apt { print; fflush() }' | sed -u -e 's/\r$//' -e 's/.*\r//' -e 's/\x1b\[[0-9;?]*[a-zA-Z]//g' \
+    sed -u -e 's/\r$//' -e 's/.*\r//' -e 's/\x1b\[[0-9;?]*[a-zA-Z]//g' \
         -e '/^Get:[0-9]\|^Fetched /d' -e '/^ *\(Compiling\|Downloading\|Downloaded\|Updating\|Locking\|Adding\) /d' | tee -a "$transcript"
 }
 

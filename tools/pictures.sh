@@ -34,15 +34,14 @@ screen() {
 # picture NAME TITLE: text as a terminal shows it becomes a picture.
 picture() { python3 tools/terminal.py "$2" 100 >"$pictures/$1.svg"; }
 
-morpheus plant local medium --name grove --engine-binary "$(ls -d "$PWD"/.tools/between/nats-server-2.12*)"
+morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.12.8"
 page=$(morpheus open grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["url"])')
-FOREST_PAGE="$dir/fifty.html" tools/nextest.py run --workspace --cargo-quiet fifty_nodes >&2
-FOREST_TEST_NATS=$(ls -d "$PWD"/.tools/nats-server-* | paste -sd:) FOREST_PAGE="$dir/hung.html" \
-    tools/nextest.py run --workspace --cargo-quiet --profile forests a_share_that_hangs >&2
+FOREST_PAGE="$dir/fifty.html" cargo test --quiet --locked --workspace fifty_nodes >&2
+FOREST_PAGE="$dir/hung.html" cargo test --quiet --locked --workspace a_share_that_hangs -- --include-ignored >&2
 at new-session -d -x 100 -y 24 "morpheus watch grove"
 # Not itself, which has the pattern among its words.
 chill="for pid in \$(pgrep -f '$dir/.*/grove-node-[3]/'); do kill -9 \$pid; done"
-upgrade="morpheus upgrade grove --engine $(ls -d "$PWD"/.tools/nats-server-2.15*)"
+upgrade="morpheus upgrade grove --engine $PWD/.tools/nats-server-2.15.1"
 python3 tools/browser.py "$page" "$pictures" "$dir" "$upgrade" "$chill"
 screen unreachable | picture watch "morpheus watch grove"
 at kill-server

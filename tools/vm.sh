@@ -6,11 +6,13 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Namespaces, taps, mounts and the building of the image need root.
 if [ "$(id -u)" != 0 ]; then
-    command -v sudo >/dev/null || { echo "vm: namespaces, taps and mounts need root: run it as root" >&2; exit 1; }
-    echo "vm: namespaces, taps and mounts need root: going on by sudo" >&2
-    exec sudo --preserve-env=FOREST_TEST_NATS,FOREST_TEST_PROGRAMS,FOREST_VM_ROUNDS,FOREST_VM_SEED "$0" "$@"
+    echo "vm: the VM scenarios create namespaces, tap devices and mounts; run them as root" >&2
+    exit 1
+fi
+if [ ! -x target/debug/vm ]; then
+    echo "vm: target/debug/vm does not exist; run make vm, which builds it" >&2
+    exit 1
 fi
 image=$(tools/vm-image.sh)
 # What the laptop of the scenarios trusts.

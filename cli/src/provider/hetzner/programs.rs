@@ -283,7 +283,7 @@ fn missing(name: &str, wanted: &Wanted, others: &[String]) -> Failure {
              nats-server-{arch}, name it with --engine-binary, or set engine.download_url and engine.sha256"
         ),
         _ => format!(
-            "build it (cargo build --release --target {arch}-unknown-linux-gnu) and put it beside morpheus as \
+            "build it (cargo build --release -p forest-agent --target {arch}-unknown-linux-gnu) and put it beside morpheus as \
              {name}-{arch}, or name it with --agent-binary"
         ),
     };

@@ -42,8 +42,6 @@ pub enum File {
     EngineStarted,
     /// `engine::behind`, too: the engine is told of its routes once more.
     EngineBehind,
-    /// `engine::encrypted`, too: it is told by the configuration.
-    EngineEncrypted,
     /// `cluster::witness::note`, too: what runs counts as started by the present credentials.
     WitnessCredentials,
 }
@@ -63,7 +61,6 @@ impl File {
             Self::TakeOver => state_dir.join("take-over.json"),
             Self::EngineStarted => runtime_dir.join("engine-started.json"),
             Self::EngineBehind => runtime_dir.join("engine-behind.json"),
-            Self::EngineEncrypted => runtime_dir.join("engine-encrypted.json"),
             Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
         }
     }

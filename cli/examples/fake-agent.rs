@@ -140,6 +140,8 @@ fn health(settings: &Settings, engine: i32) -> Value {
                       "reason": "jetstream_no_leader", "output": "no leader here"}]);
     json!({
         "status": if ill { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
+        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": settings.text("forest_id"), "node_id": node, "address": settings.text("address"),
         "uptime_seconds": 1, "step": "ready",
         "engine": {"kind": "nats-server", "version": null, "pid": engine, "restarts": 0, "last_exit": null, "log_tail": []},

@@ -1,5 +1,5 @@
-//! Registries as earlier builds have written them, after every change that a record can have: what this build writes
-//! is the same to the byte. A file that is missing is written, and the test says so.
+//! Compares the registry after each change to a forest record with a golden file. A missing golden file is created,
+//! and the test fails.
 
 use std::fmt::Write as _;
 use std::path::Path;

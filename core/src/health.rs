@@ -84,45 +84,31 @@ pub struct HealthReport {
     pub step: String,
     /// The child process with the NATS server in it.
     pub engine: EngineReport,
-    /// What this node is to NimsForest. Older agents leave it out.
-    #[serde(default)]
+    /// What this node is to NimsForest.
     pub role: Role,
-    /// What the engine has to do, as it says itself. Older agents leave it out.
-    #[serde(default)]
+    /// What the engine has to do, as it says itself.
     pub load: Load,
     /// The highest load of the engine in each minute of the last hour, oldest first, in percent of one core; at most 60.
-    /// Older agents leave it out.
-    #[serde(default)]
     pub cpu_hour: Vec<u16>,
     /// How far this node has carried out a rotation of the forest's credentials; `null` where not so far as is
-    /// recorded, and beside NimsForest. Older agents leave it out.
-    #[serde(default)]
+    /// recorded, and beside NimsForest.
     pub rotation: Option<Progress>,
-    /// Does its server encrypt all that it tells the others? Older agents leave it out.
-    #[serde(default)]
+    /// Does its server encrypt all that it tells the others?
     pub encrypts: bool,
-    /// Who leads the meta group, as its server knows; `null` where nobody does. Older agents leave it out.
-    #[serde(default)]
+    /// Who leads the meta group, as its server knows; `null` where nobody does.
     pub leader: Option<String>,
-    /// Did this node found the group? Older agents leave it out.
-    #[serde(default)]
+    /// Did this node found the group?
     pub founder: bool,
-    /// Does it run the witness? Older agents leave it out.
-    #[serde(default)]
+    /// Does it run the witness?
     pub witness: bool,
-    /// What JetStream holds on this node; `null` while its server does not tell. Older agents leave it out.
-    #[serde(default)]
+    /// What JetStream holds on this node; `null` while its server does not tell.
     pub jetstream: Option<JetStreamReport>,
-    /// The certificate by which the others know this node's servers; `null` where they encrypt nothing. Older agents leave
-    /// it out.
-    #[serde(default)]
+    /// The certificate by which the others know this node's servers; `null` where they encrypt nothing.
     pub certificate: Option<CertificateReport>,
-    /// Where clients from outside get in; `null` where they do not. Older agents leave it out.
-    #[serde(default)]
+    /// Where clients from outside get in; `null` where they do not.
     pub outside: Option<Outside>,
     /// What a person should know of this node though nothing is wrong and nothing is to be waited for: no part of
-    /// `status`. Older agents leave it out.
-    #[serde(default)]
+    /// `status`.
     pub notes: Vec<Note>,
     /// The checks, by key.
     pub checks: Checks,
@@ -359,13 +345,10 @@ pub struct Check {
     /// Of `peers:reachable` alone: each peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peers: Option<Vec<PeerReport>>,
-    /// Of `nats:jetstream` alone: members that the leader has lost sight of. Older agents name them in `output`.
+    /// Of `nats:jetstream` alone: members that the leader has lost sight of.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_current: Vec<String>,
 }
-
-/// What goes before the names of members that the leader has lost sight of, in the words of `nats:jetstream`.
-pub const NOT_CURRENT: &str = "not current: ";
 
 /// One peer as this node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -378,8 +361,7 @@ pub struct PeerReport {
     pub tcp: bool,
     /// Does a route to it stand?
     pub route: bool,
-    /// How long the route takes there and back, in ms, as the server measured last. Older agents leave it out.
-    #[serde(default)]
+    /// How long the route takes there and back, in ms, as the server measured last.
     pub rtt_ms: Option<f64>,
     /// What failed, in words.
     pub error: Option<String>,
@@ -390,20 +372,6 @@ impl Check {
     #[must_use]
     pub fn is(&self, reason: Reason) -> bool {
         self.reason == Some(reason.into())
-    }
-
-    /// Members that the leader has lost sight of, where that is what is wrong.
-    #[must_use]
-    pub fn not_current(&self) -> Vec<&str> {
-        let in_words = || {
-            let (_, names) =
-                self.output.split_once(NOT_CURRENT).filter(|_| self.is(Reason::MemberNotCurrent))?;
-            Some(names.split(';').next()?.split(", ").collect())
-        };
-        match &self.not_current[..] {
-            [] => in_words().unwrap_or_default(),
-            names => names.iter().map(String::as_str).collect(),
-        }
     }
 
     /// Is it well, but for what only people can give and the engine does without: the key of an AI service?
@@ -476,18 +444,5 @@ mod tests {
         written.as_object_mut().unwrap().remove("nats:server");
         let err = serde_json::from_value::<Checks>(written).unwrap_err();
         assert!(err.to_string().contains("nats:server"), "{err}");
-    }
-
-    #[test]
-    fn whom_the_leader_lost_sight_of_is_told_by_agents_of_before_in_words() {
-        let lost = |reason: Reason| Check {
-            output: format!("the meta leader a-1 says that these are {NOT_CURRENT}a-2, a-3; look at them"),
-            reason: Some(reason.into()),
-            ..check(Status::Warn)
-        };
-        assert_eq!(lost(Reason::MemberNotCurrent).not_current(), ["a-2", "a-3"]);
-        assert_eq!(lost(Reason::QuorumLost).not_current(), [""; 0]);
-        let told = Check { not_current: vec!["a-4".to_owned()], ..lost(Reason::MemberNotCurrent) };
-        assert_eq!(told.not_current(), ["a-4"]);
     }
 }

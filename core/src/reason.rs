@@ -283,11 +283,11 @@ reasons! {
     /// A peer's cluster port cannot be reached.
     PeerUnreachable = "peer_unreachable", "check the peer, and that its firewall lets 6222 in";
     /// A peer does not let this node in, which comes to it from an address that its entry does not name.
-    PeerSeesOtherAddress = "peer_sees_other_address", "upgrade the agent of that peer; if it is as new as this one, something between the two changes the address: give the node one that its peers see (`address` in agent.yaml)";
+    PeerSeesOtherAddress = "peer_sees_other_address", "something between the two nodes translates the address: set `address` in agent.yaml to the one that the peers see";
     /// A peer answers and no route to it stands.
     PeerNoRoute = "peer_no_route", "check that both run in one cluster with the same credentials";
     /// What the nodes' servers tell each other is not encrypted. A note in /health: no check warns of it.
-    RoutesInClear = "routes_in_clear", "morpheus rotate-secrets FOREST --ca encrypts it; beside NimsForest, let the nodes talk over a network of their own: a private one, or WireGuard";
+    RoutesInClear = "routes_in_clear", "NimsForest does not support TLS on routes: connect the nodes over a private network or WireGuard";
     /// The registry has entries of this forest that no agent writes, or more of them than are followed.
     PeersNotFollowed = "peers_not_followed", "take what is no node out of registry.json by hand, and look who can write to the share";
 

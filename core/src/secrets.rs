@@ -228,8 +228,6 @@ impl Secrets {
         }
         let mut text = self.text.clone();
         text.insert("witness".to_owned(), Value::Null);
-        // Also where an earlier program kept no count: no name may come twice.
-        text.insert("witness_epoch".to_owned(), self.epoch().into());
         Self::of(text).ok()
     }
 
@@ -242,9 +240,7 @@ impl Secrets {
 
     /// The highest epoch that a witness has had.
     fn epoch(&self) -> u64 {
-        let counted = self.text.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default();
-        let current = self.record.as_ref().and_then(|record| record.witness.as_ref());
-        counted.max(current.map_or(0, |duty| duty.epoch))
+        self.text.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
     }
 
     fn of(text: Map<String, Value>) -> Result<Self, Corrupt> {
@@ -326,7 +322,7 @@ fn read(text: &Map<String, Value>) -> Result<Record, Corrupt> {
         founder: word(text.get("founder"), "founder")?,
         founding: word(text.get("founding"), "founding")?,
         founded_at: text.get("founded_at").and_then(|time| time.as_str()?.parse().ok()),
-        is_pairing: pairing::read(text, &joining),
+        is_pairing: pairing::read(text),
         witness,
         joining,
         leaving: match text.get("leaving") {

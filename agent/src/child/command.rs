@@ -191,8 +191,6 @@ mod tests {
             assert_ne!(base().digest(), *digest, "{:?}", others[index]);
             assert!(!digests[..index].contains(digest), "{:?}", others[index]);
         }
-        // As earlier agents have it: what they started is known by it.
-        assert_eq!(base().given(Gifts::default()).digest(), base().digest());
     }
 
     #[test]

@@ -131,7 +131,7 @@ fn user_of(settings: &Settings, seen: &Seen) -> Option<Credentials> {
     SysAt::of(settings, seen).map(|at| at.sys)
 }
 
-/// The report, as it was ever sent, with one key more.
+/// Serializes the health report with the recent events under the extra key `events`.
 fn written(told: &Told) -> Vec<u8> {
     let mut body = serde_json::to_value(&told.report).unwrap_or_default();
     body["events"] = serde_json::to_value(&told.events).unwrap_or_default();
@@ -141,12 +141,10 @@ fn written(told: &Told) -> Vec<u8> {
 fn read(body: &[u8]) -> Option<Told> {
     #[derive(Deserialize)]
     struct Changed {
-        #[serde(default)]
         events: Vec<EventRecord>,
     }
     let report = serde_json::from_slice(body).ok()?;
-    // Older agents tell none.
-    let events = serde_json::from_slice(body).map_or_else(|_| Vec::new(), |changed: Changed| changed.events);
+    let Changed { events } = serde_json::from_slice(body).ok()?;
     Some(Told { report, events })
 }
 

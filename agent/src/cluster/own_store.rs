@@ -52,7 +52,6 @@ struct Mark {
     id: String,
     forest_id: String,
     node_id: String,
-    #[serde(default)]
     starts: u64,
 }
 
@@ -61,7 +60,6 @@ struct Mark {
 pub(crate) struct Twin {
     id: String,
     /// 0: a person accepted an empty one, and nothing has been started on it yet.
-    #[serde(default)]
     starts: u64,
     data_dir: PathBuf,
     /// Where it lay on a file system of its own: which.
@@ -163,7 +161,7 @@ impl OwnStore {
         self.write(1)
     }
 
-    /// The same of a server that runs already, which an agent of before may have started.
+    /// Restores a lost store marker or `store.json` while the server runs, without counting a start.
     pub fn runs(&self) -> Result<(), Fault> {
         self.write(0)
     }

@@ -50,7 +50,6 @@ const RUNTIME: &[&str] = &[
     "claim",
     "companion",
     "engine-behind",
-    "engine-encrypted",
     "engine-started",
     "front",
     "nats-server",

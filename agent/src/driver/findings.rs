@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{CheckName, NOT_CURRENT, Status};
+use forest_core::health::{CheckName, Status};
 use forest_core::reason::Reason;
 use forest_core::secrets::Duty;
 
@@ -263,7 +263,7 @@ fn outsider(sources: &Sources<'_>) -> Option<Fault> {
 fn suspects(sources: &Sources<'_>) -> Option<Fault> {
     let (group, behind) = (sources.seen.view.group.as_ref()?, not_current(sources).join(", "));
     (!behind.is_empty()).then(|| {
-        let message = format!("the meta leader {} says that these are {NOT_CURRENT}{behind}", group.leader);
+        let message = format!("the meta leader {} says that these are not current: {behind}", group.leader);
         Fault::new(Reason::MemberNotCurrent, message).open()
     })
 }

@@ -40,7 +40,6 @@ pub struct Held {
     /// Where this node is.
     address: IpAddr,
     /// Where else clients from outside may find it.
-    #[serde(default)]
     more: Vec<IpAddr>,
     #[serde(flatten)]
     term: Term,
@@ -288,18 +287,18 @@ mod tests {
     }
 
     #[test]
-    fn a_forest_of_before_and_nimsforest_have_none() {
+    fn no_certificate_is_issued_without_a_ca_or_for_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = crate::state::tests::settings(dir.path());
         let (certified, address) = (
             record(&Authority::generate(&settings.forest, Timestamp::now()).unwrap()),
             "fd00::1".parse().unwrap(),
         );
-        let before = Record { authority: None, ..certified.clone() };
+        let without_ca = Record { authority: None, ..certified.clone() };
         let of = |settings: &Settings, record| {
             Certificates::new(Arc::new(settings.clone())).current(record, address)
         };
-        assert!(of(&settings, &before).unwrap().is_none());
+        assert!(of(&settings, &without_ca).unwrap().is_none());
         settings.engine.kind = EngineKind::Nimsforest;
         assert!(of(&settings, &certified).unwrap().is_none());
     }

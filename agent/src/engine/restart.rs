@@ -11,7 +11,6 @@ pub struct Restart {
     /// The engine's.
     pub engine: u32,
     /// The witness's, which goes once the new engine is well.
-    #[serde(default)]
     pub witness: Option<u32>,
 }
 

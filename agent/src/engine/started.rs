@@ -39,7 +39,6 @@ impl Started {
             command.program,
             command.args
         );
-        // What earlier agents have noted stands.
         text.extend(command.gifts.digest());
         Self { file: StateFile::new(settings), digest: Sha256::of(text).to_string() }
     }

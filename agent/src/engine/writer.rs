@@ -116,10 +116,10 @@ impl Written {
         if noted.is_some() {
             return Ok(noted);
         }
-        // Agents of before noted nothing, and logs are rotated.
+        // The version file is lost, or the store was imported. Logs may be rotated, so check the store too.
         let logged = self.logged();
         let newest = logged.iter().map(|(_, version)| *version).max().max(written::at_least(&self.dir)?);
-        // They let an older one go on, whose store it is by now.
+        // If an older server ran last, the operator accepted that downgrade.
         let last = logged.into_iter().max().map(|(_, version)| version);
         Ok(newest.map(|newest| Writer { newest, accepted: last.filter(|last| *last < newest) }))
     }
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_store_of_before_the_logs_tell() {
+    fn downgrade_guard_reads_logs_when_no_version_is_recorded() {
         let bench = Bench::new();
         bench.stream();
         assert_eq!(bench.written.writer(), Ok(None));
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(refused.reason, Reason::EngineDowngrade);
     }
 
-    /// Agents of before let anybody serve: their node goes on as it was.
+    /// An accepted downgrade survives the loss of the version file.
     #[test]
     fn an_older_server_that_ran_last_goes_on() {
         let bench = Bench::new();

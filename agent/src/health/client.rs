@@ -34,12 +34,10 @@ pub struct Identity {
     pub node_id: String,
     /// Its instance.
     pub instance: String,
-    /// What its process alone has; agents of before tell none.
-    #[serde(default)]
-    pub process: Option<String>,
-    /// By which address it sees who asks; older agents do not tell.
-    #[serde(default)]
-    pub caller: Option<IpAddr>,
+    /// Random id of the agent process. It tells a cloned machine from the original.
+    pub process: String,
+    /// Source address of the request, as the agent saw it.
+    pub caller: IpAddr,
 }
 
 /// The report of the agent at `address`, whatever its status.

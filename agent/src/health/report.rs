@@ -75,16 +75,13 @@ pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Times
 }
 
 fn notes(snapshot: &Snapshot) -> Vec<Note> {
-    if snapshot.peer_ips.is_empty() || snapshot.encrypted {
+    if snapshot.peer_ips.is_empty() || snapshot.engine.kind != EngineKind::Nimsforest.as_str() {
         return Vec::new();
     }
-    let keeps = match snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
-        true => {
-            "beside NimsForest they ask for no password either, and the firewall alone keeps strangers out"
-        }
-        false => "they ask for a password",
-    };
-    let output = format!("the routes to other nodes are not encrypted; {keeps}");
+    let output =
+        "the routes to other nodes are not encrypted; NimsForest supports neither TLS nor a route password, \
+                  so only the firewall protects them"
+            .to_owned();
     vec![Note { reason: Reason::RoutesInClear.into(), output }]
 }
 

@@ -173,7 +173,7 @@ fn by_the_claim(inputs: &Inputs<'_>) -> Next {
         Standing::Silent(node) if inputs.nodes.contains(node) || inputs.leaver == Some(node.as_str()) => {
             Next::Wait(Wait::Silent(node.clone()))
         }
-        // One that ran before there were claims, or whose agent has forgotten its own.
+        // NimsForest runs, but its agent has lost the record of its lease.
         Standing::Free
             if runs && inputs.claim.is_none() && inputs.nodes.len() >= ENOUGH && witness(inputs) =>
         {

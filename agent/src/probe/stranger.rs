@@ -1,7 +1,7 @@
 //! Is this node a stranger to a peer that does not let it in? It is where its packets come from an address that its
 //! entry does not name: the peer is well then, and nothing there is to be mended.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 
 use forest_core::address::Address;
 use forest_core::registry::Entry;
@@ -20,26 +20,8 @@ pub(super) fn own_entry(settings: &Settings, seen: &Seen) -> Option<Entry> {
 /// or that agent does not answer either.
 pub(super) async fn seen_as(agent: SocketAddr, own: &Entry) -> Option<IpAddr> {
     let identity = client::identity(agent).await.ok()?;
-    let mut named = own.addresses();
-    let from = match identity.caller {
-        Some(caller) => caller,
-        None => {
-            // An older agent, which knows of no others than the first.
-            named.truncate(1);
-            source(agent)?
-        }
-    };
-    let from = from.to_canonical();
-    (!named.into_iter().map(Address::ip).any(|ip| ip == from)).then_some(from)
-}
-
-/// From which address the kernel would send there. Nothing is sent.
-fn source(there: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr =
-        if there.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(there).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    let from = identity.caller.to_canonical();
+    (!own.addresses().into_iter().map(Address::ip).any(|ip| ip == from)).then_some(from)
 }
 
 #[cfg(test)]
@@ -55,7 +37,9 @@ mod tests {
         install_crypto();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let agent = listener.local_addr().unwrap();
-        let body = format!(r#"{{"status":"pass","forest_id":"g","node_id":"n","instance":"i"{more}}}"#);
+        let body = format!(
+            r#"{{"status":"pass","forest_id":"g","node_id":"n","instance":"i","process":"p"{more}}}"#
+        );
         let answers = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let _ = stream.read(&mut [0; 4096]).await.unwrap();
@@ -74,12 +58,6 @@ mod tests {
         let caller = r#","caller":"203.0.113.9""#;
         assert_eq!(asked(caller, "fd00::1", "fd00::1,10.0.0.7").await.as_deref(), Some("203.0.113.9"));
         assert_eq!(asked(caller, "fd00::1", "fd00::1,203.0.113.9").await, None);
-    }
-
-    #[tokio::test]
-    async fn an_older_one_lets_in_the_entrys_first_address_alone() {
-        assert_eq!(asked("", "127.0.0.1", "").await, None);
-        assert_eq!(asked("", "203.0.113.9", "").await.as_deref(), Some("127.0.0.1"));
     }
 
     #[tokio::test]

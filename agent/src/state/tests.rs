@@ -22,7 +22,7 @@ pub(crate) fn settings(dir: &Path) -> Settings {
     Settings { state_dir: dir.to_owned(), runtime_dir: dir.to_owned(), ..settings }
 }
 
-/// A file that an agent of version 0.1.0 has written is read, and written again to the byte.
+/// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
 fn golden<T: Kept>(name: &str, text: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (file, path) = (StateFile::<T>::new(&settings(dir.path())), dir.path().join(name));
@@ -38,7 +38,7 @@ fn golden<T: Kept>(name: &str, text: &str) {
 }
 
 #[test]
-fn files_of_before_are_read_and_written_as_they_were() {
+fn state_files_match_the_current_format_version() {
     golden::<Marker>("cluster.json", r#"{"founding":"NKhIHEz8XFfU","phase":"member"}"#);
     golden::<Limits>("limits.json", r#"{"max_memory":4294967296,"max_file":52159315968}"#);
     golden::<Twin>("store.json", r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#);

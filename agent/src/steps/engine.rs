@@ -14,7 +14,7 @@ use crate::child::Want;
 use crate::cluster::marker::MarkerFile;
 use crate::engine::behind::BehindFile;
 use crate::engine::certificate::Certificates;
-use crate::engine::encrypted::{self, Encrypted};
+use crate::engine::encrypted::routes_use_tls;
 use crate::engine::plain::Inside;
 use crate::engine::program::Versions;
 use crate::engine::restart::RestartFile;
@@ -100,18 +100,16 @@ impl EngineStep {
         let (step, known) = (self.clone(), seen.clone());
         let compared = off_thread(move || {
             // First: the next configuration is not this server's yet.
-            let encrypted = known.engine.pid.map(|pid| encrypted::look(&step.settings, pid));
-            Ok((encrypted, step.compare(&known, displaced)))
+            let encrypts = known.engine.pid.is_some() && routes_use_tls(&step.settings);
+            Ok((encrypts, step.compare(&known, displaced)))
         })
         .await;
-        let (encrypted, compared) = compared.unwrap_or_else(|fault| (None, Err(fault)));
-        let (result, mut notes) = compared
+        let (encrypts, compared) = compared.unwrap_or_else(|fault| (false, Err(fault)));
+        let (result, notes) = compared
             .map_or_else(|fault| (Err(fault), Vec::new()), |(_, verdict, notes)| (verdict.into(), notes));
         let answers = seen.engine.pid.is_some() && seen.view.answers == seen.engine.pid;
         let has_read = answers && matches!(result, Ok(Look::Stands(_)));
         let carried = has_read.then(|| seen.progress()).flatten();
-        notes.extend(encrypted.map(Note::Encrypted));
-        let encrypts = encrypted.is_some_and(Encrypted::all);
         let certificate = Fact::Certificate(self.certificates.report());
         let facts = vec![Fact::Carried(ChildName::Engine, carried), Fact::Encrypts(encrypts), certificate];
         let looked = Looked::with(result, facts);
@@ -124,7 +122,6 @@ impl EngineStep {
         match note {
             Note::Limits(limits) => limits.freeze(settings),
             Note::Certificate => self.certificates.keep(),
-            Note::Encrypted(encrypted) => encrypted.note(settings),
             Note::Phase(founding, phase) => MarkerFile::new(settings).note(&founding, phase),
             Note::Started(pid, started) => started.note(pid),
             Note::Behind(pid, config) => BehindFile::new(settings).note(pid, &config),

@@ -25,9 +25,6 @@ pub struct Promote {
     pub timeout: Timeout,
 }
 
-/// The agent's command, and an option of it that every agent has who knows the command.
-const ORDER: [&str; 2] = ["promote", "--wait"];
-
 impl OnForest for Promote {
     async fn run<P: Provider>(
         &self,
@@ -41,18 +38,8 @@ impl OnForest for Promote {
         let node = &target.node;
         let silent = |why: String| Failure::new(Reason::AgentUnreachable, format!("{node}: {why}"));
         provider.http().health(&target).await.map_err(silent)?;
-        let [command, wait] = ORDER;
-        if !forest.knows(node, command, wait).await? {
-            // Or nobody could be asked, which is another matter: any agent answers this.
-            forest.exec(node, &["completions", "bash"], node, &mut progress).await?;
-            let message = format!(
-                "the agent of {node} cannot take NimsForest over: morpheus upgrade {} --agent FILE",
-                self.forest
-            );
-            return Err(Failure::new(Reason::NotSupported, message));
-        }
         let seconds = format!("{}s", self.timeout.or(P::RESTART).as_secs());
-        let told = forest.exec(node, &[command, wait, &seconds], node, &mut progress).await?;
+        let told = forest.exec(node, &["promote", "--wait", &seconds], node, &mut progress).await?;
         // None: it ran there already.
         let took = told["seconds"].as_f64();
         let text = match took {

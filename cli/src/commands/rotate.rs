@@ -22,8 +22,7 @@ use crate::ui::interrupt::Halfway;
 pub struct RotateSecrets {
     /// The forest
     pub forest: String,
-    /// A new certificate authority (CA), too. Servers whose routes are in clear begin to encrypt them, and are restarted
-    /// for that, one after the other
+    /// Also replace the certificate authority (CA)
     #[arg(long)]
     pub ca: bool,
     /// Other passwords instead: those by which the nodes open the directory of the forests. Each gets an account of its own
@@ -70,10 +69,6 @@ impl OnForest for RotateSecrets {
         });
         let limit = self.timeout.or(P::PLANTING);
         let (asked, end) = rotator.run(limit, &mut progress).await?;
-        let end = match end {
-            Ok(()) if brings => forest.encrypt(&asked, limit, &mut progress).await,
-            end => end,
-        };
         let has_users = !store.secrets(id)?.clients().users.is_empty();
         if end.is_ok() && brings && has_users {
             tell_clients_anew(provider, id, cx.env, cx.ui).await;

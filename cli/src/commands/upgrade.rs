@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::args::Timeout;
@@ -36,9 +35,6 @@ pub struct Upgrade {
     pub timeout: Timeout,
 }
 
-/// The agent's option by which it starts an older server.
-const DOWNGRADE: &str = "--downgrade";
-
 impl OnForest for Upgrade {
     async fn run<P: Provider>(
         &self,
@@ -65,9 +61,6 @@ impl OnForest for Upgrade {
             }
             None => None,
         };
-        if self.downgrade && self.agent.is_none() {
-            self.can_go_back(&forest).await?;
-        }
         let restart = Restart { limit: self.timeout.or(P::RESTART), downgrade: self.downgrade };
         let mut progress = cx.ui.progress().leaving(cx.ui.upgrade_leaves());
         let fates = forest.upgrade(&newer, restart, &mut progress).await?;
@@ -83,20 +76,6 @@ impl OnForest for Upgrade {
 }
 
 impl Upgrade {
-    /// An agent that does not know how to go back is not asked to: it would start any server on any store.
-    async fn can_go_back<P: Provider>(&self, forest: &Forest<'_, P>) -> Result<(), Failure> {
-        // One that is not there is asked by the next upgrade, or is brought back first.
-        let there = forest.nodes.targets.iter().filter(|target| forest.host(&target.node).is_ok());
-        for target in there {
-            if !forest.knows(&target.node, "upgrade", DOWNGRADE).await? {
-                let message = "the forest's agents are older than this morpheus, and cannot go back to an older server: \
-                               name a newer agent as well (--agent FILE); nothing was changed";
-                return Err(Failure::new(Reason::NotSupported, message));
-            }
-        }
-        Ok(())
-    }
-
     /// What is said of it.
     fn done<P: Provider>(&self, forest: &Forest<'_, P>, fates: &[Fate], after: &After) -> Done {
         let left = counted(forest.plan.members.len().saturating_sub(fates.len()), "node");

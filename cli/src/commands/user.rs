@@ -296,17 +296,12 @@ async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(
                 format!("{node} runs {}, which takes no clients from outside", health.report.engine.kind);
             return refuse(format!("{message}: they come by ssh (morpheus connect {id})"));
         }
-        if health.body.get("outside").is_none() {
-            return refuse(format!(
-                "the agent of {node} is older than that: morpheus upgrade {id} --agent FILE"
-            ));
-        }
     }
     match secrets.record() {
         Some(record) if record.trust().is_some() => Ok(()),
-        _ => refuse(format!(
-            "{id} has no certificate authority, by which clients would know it: morpheus rotate-secrets {id} --ca"
-        )),
+        _ => {
+            refuse(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
+        }
     }
 }
 

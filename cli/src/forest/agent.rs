@@ -30,12 +30,6 @@ pub async fn is_agent(path: &Path) -> bool {
     answer.is_ok_and(|output| output.is_ok_and(|output| output.stdout.starts_with(b"forest-agent ")))
 }
 
-/// Does the help that this command prints name `option`?
-pub async fn knows(mut help: Command, option: &str) -> bool {
-    let output = help.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(option))
-}
-
 /// Runs a command of an agent, whose `arguments` these are; its JSON. `input` is told on its standard input. Progress is shown
 /// for `node`.
 ///
@@ -96,9 +90,9 @@ pub async fn run(
     Err(Failure::new(reason, format!("{node}: {}", plain::line(&message))))
 }
 
-/// Has the node moved all that only it had, or given it up by force? `None`: its agent is of before, and does not tell.
-pub fn emptied(told: &Value) -> Option<bool> {
-    told["emptied"].as_bool()
+/// Returns whether the JSON result of `leave` confirms that the node has moved or given up all its data.
+pub fn emptied(told: &Value) -> bool {
+    told["emptied"] == true
 }
 
 /// The streams that a `leave` has destroyed, or that nobody leads after a `forget`, by their JSON.

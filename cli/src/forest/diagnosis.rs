@@ -45,7 +45,8 @@ impl Due {
             && ill.all(|(name, check)| match name {
                 CheckName::PeersReachable => peers.iter().all(reached),
                 CheckName::NatsJetstream => {
-                    check.is(Reason::MemberNotCurrent) && check.not_current().into_iter().all(is_away)
+                    check.is(Reason::MemberNotCurrent)
+                        && check.not_current.iter().map(String::as_str).all(is_away)
                 }
                 _ => false,
             })
@@ -148,6 +149,8 @@ mod tests {
         let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
         serde_json::from_value(json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+            "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
             "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,
         }))
         .unwrap()

@@ -227,10 +227,10 @@ impl Seen<'_> {
             // Where it listens now nobody looks any more.
             CheckName::NatsServer => fails(CheckName::EngineProcess) || needs_restart(report),
             CheckName::NatsJetstream => {
-                let missed = check.not_current();
+                let missed = &check.not_current;
                 fails(CheckName::EngineProcess)
                     || fails(CheckName::NatsServer)
-                    || (!missed.is_empty() && missed.into_iter().all(|node| self.is_away(node)))
+                    || (!missed.is_empty() && missed.iter().all(|node| self.is_away(node)))
                     || lost_quorum()
             }
             CheckName::PeersReachable => {

@@ -3,7 +3,6 @@
 pub mod agent;
 pub mod bill;
 pub mod diagnosis;
-mod encryption;
 pub mod engines;
 pub(crate) mod examination;
 pub mod gifts;

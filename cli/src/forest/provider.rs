@@ -425,10 +425,4 @@ impl<'a, P: Provider> Forest<'a, P> {
         let command = self.provider.agent(&self.plan, node, self.host(node)?, words)?;
         agent::run(command, words, Some(input), node.as_str(), progress).await
     }
-
-    /// Does this command of the node's agent know `option`? One of an older build may not.
-    pub(crate) async fn knows(&self, node: &NodeId, command: &str, option: &str) -> Result<bool, Failure> {
-        let asked = self.provider.agent(&self.plan, node, self.host(node)?, &[command, "--help"])?;
-        Ok(agent::knows(asked, option).await)
-    }
 }

@@ -98,7 +98,7 @@ pub struct Plan<P> {
     pub grown_at: Option<Timestamp>,
 }
 
-/// What is not recorded: older builds know of nothing else.
+/// Returns whether `monitoring` is the default, which the record omits.
 fn is_open(monitoring: &Monitoring) -> bool {
     *monitoring == Monitoring::Open
 }

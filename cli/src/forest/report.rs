@@ -403,6 +403,7 @@ mod tests {
             .collect();
         let body = json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
             "node_id": "n1", "address": null, "uptime_seconds": 1, "step": "ready",
             "engine": {"kind": "nats-server", "version": null, "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
             "load": {"cpu_percent": 91.0, "mem_mb": 20.5, "connections": 4},

@@ -33,8 +33,6 @@ pub struct Told {
     pub node: NodeId,
     /// Its health, or why there is none.
     pub health: Result<HealthReport, String>,
-    /// Its agent knows of no rotation, or not of one of the authority.
-    pub is_older: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -107,10 +105,6 @@ fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure>
                 _ => complaint(report),
             };
             return Some((Reason::NotHealthy, format!("{node} is not well: {why}")));
-        }
-        if told.is_older {
-            let what = "is older than that; give it a newer one first (morpheus upgrade)";
-            return Some((Reason::NotSupported, format!("the agent of {node} {what}")));
         }
         let what = "has not taken over the forest's secrets as they stand";
         (report.rotation != Some(progress))
@@ -210,9 +204,7 @@ impl Rotator<'_> {
                     health = self.http.health(target).await;
                 }
             }
-            let key = if self.authority { "encrypts" } else { "rotation" };
-            let is_older = health.as_ref().is_ok_and(|health| health.body.get(key).is_none());
-            Told { node: target.node.clone(), health: health.map(|health| health.report), is_older }
+            Told { node: target.node.clone(), health: health.map(|health| health.report) }
         }))
         .await
     }
@@ -223,6 +215,10 @@ impl Rotator<'_> {
             let record = self.record(secrets)?;
             if record.progress() != seen {
                 return Ok(None);
+            }
+            if self.authority && record.authority.is_none() {
+                let message = format!("{} has no certificate authority to replace{UNCHANGED}", self.forest);
+                return Err(Failure::new(Reason::NotSupported, message));
             }
             let now = Timestamp::now();
             let authority = self.authority.then(|| Authority::generate(self.forest, now)).transpose();

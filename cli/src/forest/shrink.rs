@@ -88,7 +88,7 @@ impl<P: Provider> Forest<'_, P> {
                 return Err(Failure::new(Reason::AgentUnreachable, message));
             }
             _ if !is_in && (force || hosts.get(node).is_none()) => {}
-            _ => lost.extend(self.leave(node, force, is_in, progress).await?),
+            _ => lost.extend(self.leave(node, force, progress).await?),
         }
         // The tombstone goes before the machine: one that is only coming up does not register itself any more.
         provider.update(&mut |registry| Ok(take_out(registry, forest, node, Timestamp::now())))?;
@@ -99,18 +99,17 @@ impl<P: Provider> Forest<'_, P> {
         })
     }
 
-    /// The streams that were lost. `is_in`: the registry has an entry of it still.
+    /// The streams that were lost.
     async fn leave(
         &self,
         node: &NodeId,
         force: bool,
-        is_in: bool,
         progress: &mut Progress,
     ) -> Result<Vec<String>, Failure> {
         let words: &[&str] = if force { &["leave", "--force"] } else { &["leave"] };
         let is_there = self.host(node).is_ok();
         let unreached = match self.exec(node, words, node, progress).await {
-            Ok(told) if force || agent::emptied(&told).unwrap_or(is_in) => return Ok(agent::lost(&told)),
+            Ok(told) if force || agent::emptied(&told) => return Ok(agent::lost(&told)),
             Ok(_) => {
                 let message = format!(
                     "{node}: only the registry says that it has left, and every node can write there; its agent does not \

@@ -40,7 +40,7 @@ use super::state::State;
 
 /// How the names of directories begin that were moved away to be removed; the next holders sweep what is left.
 pub(super) const GONE: &str = ".registry.gone.";
-/// The lease's directory. Whatever lies in it goes with it, also where an older version takes a stale one away.
+/// The lease's directory. Whatever lies in it goes with it.
 const LEASE: &str = ".registry.lease";
 /// Matches no file's ETag.
 const NOBODYS: &str = "\"of-no-file\"";

@@ -59,7 +59,7 @@ impl Registry {
             (Some(_), None) => None,
             (None, _) if is_blank(self) => (!is_blank(copy)).then_some(Loss::All),
             (None, Some(_)) => Some(Loss::Keys),
-            // Of before revisions were counted: nobody of ours writes a registry without the key.
+            // The copy was written by the Go tool, which counts no revisions but always writes `forests`.
             (None, None) => (!self.root().contains_key("forests")).then_some(Loss::Keys),
         }
     }

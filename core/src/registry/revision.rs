@@ -1,9 +1,8 @@
 //! Which of two texts of one document is the newer one: every update counts on from the text that it replaces. The
 //! clocks of many machines cannot tell. Pure.
 //!
-//! The key `revision` is `<line>.<count>`. The line tells one document from another that began anew in its place. Older
-//! programs keep the key as it is, as they keep every key; one that drops what it does not know drops this one too, and
-//! shows by that what it has done.
+//! The key `revision` is `<line>.<count>`. The line tells one document from another that began anew in its place. A program
+//! that drops unknown keys drops this one too, which reveals the loss.
 
 use serde_json::{Map, Value};
 

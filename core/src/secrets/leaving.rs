@@ -124,7 +124,6 @@ impl Secrets {
         }
         if record.witness.as_ref().is_some_and(|duty| duty.node == node.as_str()) {
             text.insert("witness".to_owned(), Value::Null);
-            text.insert("witness_epoch".to_owned(), self.epoch().into());
         }
         if record.founder == node.as_str() {
             text.insert("founder".to_owned(), heir.as_str().into());

@@ -7,19 +7,19 @@
 //! ```
 //!
 //! Each step is taken under the lease: there is one second vote at a time, and so one group. The partner's turn is one that
-//! nobody may go beside, which earlier agents know too.
+//! nobody may go beside.
 
 use serde_json::{Map, Value};
 
-use super::{Record, Secrets, Turn, turns};
+use super::{Record, Secrets, turns};
 use crate::id::NodeId;
 
-/// `true`, then the partner's name, until the pair has had a leader or the founder has taken a witness.
+/// Set to `true` until the pair has elected a leader or the founder has started a witness.
 pub(super) const KEY: &str = "pairing";
 
-/// Is the group still to be made so? An earlier agent that ends the partner's turn leaves the key behind.
-pub(super) fn read(text: &Map<String, Value>, turns: &[Turn]) -> bool {
-    text.get(KEY) == Some(&turns.first().map_or(true.into(), |turn| turn.node.as_str().into()))
+/// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
+pub(super) fn read(text: &Map<String, Value>) -> bool {
+    text.get(KEY) == Some(&Value::Bool(true))
 }
 
 impl Record {
@@ -52,7 +52,7 @@ impl Secrets {
     pub fn pair_with(&self, node: &NodeId) -> Option<Self> {
         self.record().filter(|record| record.seeks_partner() && record.founder != node.as_str())?;
         let mut text = self.take_turn(node, None, &[])?.text;
-        text.insert(KEY.to_owned(), node.as_str().into());
+        text.insert(KEY.to_owned(), true.into());
         Self::of(text).ok()
     }
 

@@ -3,18 +3,14 @@
 //! Servers on empty stores make a group of their own where they are more than half of the voters that one of them
 //! expects. So one joins at a time, or several that expect so many that they can never be enough.
 
-use std::collections::BTreeMap;
-
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{Secrets, pairing, word};
 use crate::id::NodeId;
 use crate::registry::Corrupt;
 
-/// What earlier agents read and write: the node that has been at it for longest.
-const FIRST: &str = "joining";
-/// How many voters each expects; without it a node is at it alone.
-const EXPECTS: &str = "joiners";
+/// The key of the join slots: a list of `{"node", "expects"}`, oldest first.
+const KEY: &str = "joining";
 
 /// A node whose turn it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,32 +31,24 @@ pub fn may_join(expects: Option<usize>, others: &[Turn]) -> bool {
 }
 
 pub(super) fn read(text: &Map<String, Value>) -> Result<Vec<Turn>, Corrupt> {
-    let mut expected: BTreeMap<String, Option<usize>> = BTreeMap::new();
-    for (node, expects) in text.get(EXPECTS).and_then(Value::as_object).into_iter().flatten() {
-        let node = word(Some(&node.as_str().into()), EXPECTS)?;
-        expected.insert(node, expects.as_u64().and_then(|expects| usize::try_from(expects).ok()));
-    }
-    let mut turns = Vec::new();
-    if let Some(first) = text.get(FIRST).filter(|node| !node.is_null()) {
-        let node = word(Some(first), FIRST)?;
-        let expects = expected.remove(&node).flatten();
-        turns.push(Turn { node, expects });
-    }
-    turns.extend(expected.into_iter().map(|(node, expects)| Turn { node, expects }));
-    Ok(turns)
+    let slots = match text.get(KEY) {
+        None | Some(Value::Null) => return Ok(Vec::new()),
+        Some(Value::Array(slots)) => slots,
+        Some(_) => return Err(Corrupt(format!("{KEY} is not a list"))),
+    };
+    let read_slot = |slot: &Value| {
+        let node = word(slot.get("node"), "joining.node")?;
+        let expects = slot.get("expects").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
+        Ok(Turn { node, expects })
+    };
+    slots.iter().map(read_slot).collect()
 }
 
 /// Replaces what `text` says of turns. Whoever has one after that is not the founder's partner.
 pub(super) fn write(text: &mut Map<String, Value>, turns: &[Turn]) {
     text.shift_remove(pairing::KEY);
-    text.insert(FIRST.to_owned(), turns.first().map(|turn| turn.node.as_str()).into());
-    let expected = turns.iter().filter_map(|turn| Some((turn.node.clone(), turn.expects?.into())));
-    let expected: Map<String, Value> = expected.collect();
-    if expected.is_empty() {
-        text.remove(EXPECTS);
-    } else {
-        text.insert(EXPECTS.to_owned(), expected.into());
-    }
+    let slots = turns.iter().map(|turn| json!({"node": turn.node, "expects": turn.expects}));
+    text.insert(KEY.to_owned(), slots.collect());
 }
 
 impl Secrets {
@@ -101,7 +89,6 @@ impl Secrets {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use serde_json::json;
 
     use super::*;
     use crate::registry::Document;
@@ -116,10 +103,6 @@ mod tests {
 
     fn at_it(secrets: &Secrets) -> Vec<&str> {
         secrets.record().unwrap().joining.iter().map(|turn| turn.node.as_str()).collect()
-    }
-
-    fn json(secrets: &Secrets) -> Value {
-        serde_json::from_str(&secrets.render()).unwrap()
     }
 
     #[test]
@@ -144,28 +127,11 @@ mod tests {
         let third = second.take_turn(&node("n4"), Some(6), &[]).unwrap();
         assert_eq!(at_it(&third), ["n3", "n2", "n4"]);
         assert_eq!(third.take_turn(&node("n5"), Some(100), &[]), None, "four of six make a group");
-        // Earlier agents read of one, until all have joined.
-        assert_eq!(json(&third)["joining"], "n3");
         let left = third.end_turn(&node("n3")).unwrap();
-        assert_eq!(json(&left)["joining"], "n2");
         let read = Secrets::parse(left.render().as_bytes()).unwrap();
+        assert_eq!(read, left);
         assert_eq!(at_it(&read), ["n2", "n4"]);
         let none = read.end_turn(&node("n4")).unwrap().end_turn(&node("n2")).unwrap();
-        assert_eq!(json(&none).get("joiners"), None);
-        assert_eq!(json(&none)["joining"], Value::Null);
-    }
-
-    #[test]
-    fn the_turn_of_an_earlier_agent_is_its_own_alone() {
-        let mut text = json(&founded());
-        text["joining"] = "n2".into();
-        let secrets = Secrets::parse(text.to_string().as_bytes()).unwrap();
-        assert_eq!(secrets.take_turn(&node("n3"), Some(8), &[]), None);
-        // It took over from one that was stale, and has ended: others are at it still.
-        text["joining"] = Value::Null;
-        text["joiners"] = json!({"n3": 8});
-        let secrets = Secrets::parse(text.to_string().as_bytes()).unwrap();
-        assert_eq!(at_it(&secrets), ["n3"]);
-        assert_eq!(secrets.take_turn(&node("n4"), None, &[]), None);
+        assert_eq!(at_it(&none), [""; 0]);
     }
 }

@@ -49,6 +49,8 @@ pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value 
     let time = "2026-11-22T20:16:55Z";
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
+        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null, "log_tail": []},

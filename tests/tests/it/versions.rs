@@ -88,7 +88,7 @@ fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_ne
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(check)
     });
     names_both(&check["output"]);
-    // Nor by another agent, nor by one that finds no note, as of agents of before.
+    // A restarted agent refuses it too, even if the version file is lost.
     assert_eq!(grove.stop(), Some(0));
     fs::remove_file(grove.path("state/engine-version.json")).unwrap();
     grove.start();

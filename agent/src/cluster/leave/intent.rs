@@ -57,25 +57,18 @@ pub struct Intent {
     /// How far.
     pub state: State,
     /// Why it was refused; a stable code.
-    #[serde(default)]
     pub reason: Option<String>,
     /// What is being done, or what came of it.
-    #[serde(default)]
     pub message: String,
     /// Streams that are pinned to another node for now.
-    #[serde(default)]
     pub pinned: BTreeMap<String, Pin>,
     /// Streams whose only copy was moved.
-    #[serde(default)]
     pub moved: Vec<String>,
     /// Streams that have fewer replicas now, for no more nodes stay.
-    #[serde(default)]
     pub lowered: Vec<String>,
     /// Streams that would be lost (refused), or are (forced).
-    #[serde(default)]
     pub lost: Vec<String>,
     /// This node has moved, or by force given up, all that only it had. Others can write that it is out, and not this.
-    #[serde(default)]
     pub emptied: bool,
 }
 

@@ -12,7 +12,7 @@ pub(super) struct Found<'a> {
     pub(super) store: Store,
     /// This forest and this node.
     pub(super) me: (&'a str, &'a str),
-    /// Was the node a member of its group? Agents of before noted that alone.
+    /// Whether `cluster.json` records the node as a member of the meta group.
     pub(super) was_member: bool,
     /// Does the group in the store count this node?
     pub(super) counted: bool,
@@ -58,7 +58,7 @@ pub(super) fn judge(found: &Found<'_>) -> Result<bool, Wrong> {
         (Some(twin), Some(mark)) if same && mark.starts < twin.starts && elsewhere => Err(Wrong::Older),
         (Some(_), Some(_)) if !same => Err(Wrong::Stranger),
         (Some(_), None) if elsewhere => Err(Wrong::Stranger),
-        // Without a mark: it was written by agents of before, or the mark was lost.
+        // The marker file was lost, so only the peer list of the meta group identifies the store.
         (_, None) if !found.counted => Err(Wrong::Stranger),
         _ => Ok(same),
     }

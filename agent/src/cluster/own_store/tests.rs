@@ -43,7 +43,7 @@ fn each_case_has_its_word() {
     is(found(Some(&known), Some(&mine), Store::Empty), Err(Wrong::Emptied));
     // A machine that was built anew around its volume.
     is(Found { was_member: false, ..found(None, Some(&mine), full) }, Ok(false));
-    // Of agents of before: adopted where the group in it counts this node, missed where it had joined.
+    // Both identity files are lost: the store is accepted only if its meta group lists this node.
     is(found(None, None, full), Ok(false));
     is(Found { counted: false, ..found(None, None, full) }, Err(Wrong::Stranger));
     is(found(None, None, Store::Empty), Err(Wrong::Gone));

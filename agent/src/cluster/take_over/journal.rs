@@ -119,16 +119,12 @@ pub struct Journal {
     /// Since when the streams are away.
     pub begun: Timestamp,
     /// Until when they were.
-    #[serde(default)]
     pub ended: Option<Timestamp>,
     pub stage: Stage,
     /// Where the store is moved to.
-    #[serde(default)]
     pub aside: PathBuf,
-    #[serde(default)]
     pub streams: Vec<Carried>,
     /// What is not, as a person wants it; it stays in the store that was moved aside.
-    #[serde(default)]
     pub left_behind: Vec<String>,
 }
 

@@ -16,7 +16,6 @@ use super::swap;
 use super::wanted::{Run, Wanted};
 use crate::cluster::marker::Phase;
 use crate::cluster::renewal;
-use crate::engine::encrypted::Encrypted;
 use crate::engine::nats_config::Config;
 use crate::engine::planned::Planned;
 use crate::engine::routes;
@@ -178,8 +177,6 @@ pub(super) enum Note {
     Limits(Limits),
     /// By which certificate it is known.
     Certificate,
-    /// Whether all its routes are encrypted.
-    Encrypted(Encrypted),
     /// How far this node has come in this founding.
     Phase(String, Phase),
     /// The process was started by this.

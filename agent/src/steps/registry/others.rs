@@ -81,10 +81,10 @@ impl Registrar {
 
     /// Is it the agent of this machine, and no copy? A command asks the agent itself what its process has.
     async fn is_here(&self, found: &Identity) -> bool {
-        if found.instance != *self.instance || found.process.is_none() {
+        if found.instance != *self.instance {
             return false;
         }
-        if found.process.as_deref() == Some(instance::of_process()) {
+        if found.process == instance::of_process() {
             return true;
         }
         let here = client::identity(client::local(self.settings.listen.health)).await;

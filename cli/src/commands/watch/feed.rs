@@ -13,7 +13,7 @@ use crate::forest::probe::{Event, Health, Http, Look, Target};
 use crate::forest::report::Absent;
 
 const LOOK: Duration = Duration::from_secs(1);
-/// Until a node that has fallen silent is listened to again; agents of before tell nothing by themselves.
+/// Delay before reconnecting to the event stream of a node.
 const PAUSE: Duration = Duration::from_secs(5);
 
 pub(super) enum News {

@@ -23,6 +23,8 @@ fn look(n: u8) -> Look {
     let checks: serde_json::Map<_, _> = CheckName::ALL.into_iter().map(check).collect();
     let body = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node(n), "forest_id": "grove",
+        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "node_id": node(n), "address": null, "uptime_seconds": 1, "step": "ready",
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
         "checks": checks,

@@ -88,7 +88,7 @@ fn closed_monitoring_is_recorded_and_open_is_not() {
     let (grown, plan, _) = grow(&registry, 1, &worker("b", NOW));
     assert_eq!(plan.monitoring, Monitoring::Closed);
     assert_eq!(grown.unwrap().forest(&grove()).unwrap()["monitoring"], "closed");
-    assert!(!planted(1).render().contains("monitoring"), "as older builds write it");
+    assert!(!planted(1).render().contains("monitoring"), "the default is omitted");
 }
 
 #[test]

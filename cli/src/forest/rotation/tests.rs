@@ -23,6 +23,8 @@ fn report(node: u8, others: u8, rotation: Option<Progress>) -> Value {
     checks["peers:reachable"][0]["peers"] = (0..others).map(peer).collect();
     json!({
         "status": "pass", "version": "1", "releaseId": "", "serviceId": "", "forest_id": "grove", "node_id": format!("n{node}"),
+        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "address": null, "uptime_seconds": 1, "step": "ready", "checks": checks, "rotation": rotation,
         "engine": {"kind": "nats-server", "version": null, "pid": 1, "restarts": 0, "last_exit": null, "log_tail": []},
     })
@@ -32,7 +34,6 @@ fn told(reports: &[Value]) -> Vec<Told> {
     let read = |report: &Value| Told {
         node: report["node_id"].as_str().unwrap().parse().unwrap(),
         health: serde_json::from_value(report.clone()).map_err(|err| err.to_string()),
-        is_older: report.get("rotation").is_none(),
     };
     reports.iter().map(read).collect()
 }
@@ -75,13 +76,6 @@ fn only_a_forest_that_is_whole_begins() {
         Reason::NotHealthy
     );
     assert_eq!(reason(&|report| report["engine"] = Value::Null), Reason::AgentUnreachable);
-}
-
-#[test]
-fn an_older_agent_leaves_it_out() {
-    let mut report = report(1, 0, None);
-    report.as_object_mut().unwrap().remove("rotation");
-    assert_eq!(unfit(&grove(), &told(&[report]), Progress::NONE).unwrap().reason, Reason::NotSupported);
 }
 
 #[test]

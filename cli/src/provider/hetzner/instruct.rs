@@ -98,7 +98,8 @@ impl Site {
             );
             Failure::new(Reason::NotSupported, message)
         })?;
-        may_remount(forest, node).await?;
+        // Create no account for a node that is unreachable or would refuse `remount`.
+        forest.exec(node, &["check-state"], node, progress).await?;
         progress.at(node.as_str(), "gets an account of its own");
         let before = accounts.of_nodes(&mark).await?;
         let Account { id, share, .. } = accounts.open(&mark, node).await?;
@@ -146,22 +147,8 @@ impl Site {
     }
 }
 
-/// Can the node's agent open the share anew?
-async fn may_remount(forest: &Forest<'_, Site>, node: &NodeId) -> Result<(), Failure> {
-    if forest.knows(node, "remount", "--json").await? {
-        return Ok(());
-    }
-    let (reason, why) = match forest.knows(node, "status", "--json").await? {
-        true => (
-            Reason::NotSupported,
-            format!("the agent of {node} is of before: morpheus upgrade {} first", forest.plan.id),
-        ),
-        false => (Reason::SshFailed, format!("{node} is not reached by ssh; nothing was changed there")),
-    };
-    Err(Failure::new(reason, why))
-}
-
-/// Machines that are all of before have none. Where no machine is left, nobody can say.
+/// Returns whether nodes may have Storage Box subaccounts. Machines that use the shared account carry no account label.
+/// Without any machine the answer is unknown, so this returns `true`.
 pub(super) fn may_have_accounts(servers: &[Server]) -> bool {
     servers.is_empty() || servers.iter().any(|server| server.labels.contains_key(LABEL))
 }

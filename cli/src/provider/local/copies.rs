@@ -49,21 +49,9 @@ pub fn planned(layout: &Layout, forest: &ForestId, programs: &Programs) -> Resul
     each(programs, |source| place(layout, forest, source))
 }
 
-/// Copies those of `programs` that the forest does not have yet; where they are then. What is the same in `before` stays
-/// where it is: forests of earlier builds run files of others.
-pub fn make(
-    layout: &Layout,
-    forest: &ForestId,
-    programs: &Programs,
-    before: Option<&Programs>,
-) -> Result<Programs, Failure> {
-    let is_known = |path: &Path| {
-        before.is_some_and(|before| before.agent == path || before.binary.as_deref() == Some(path))
-    };
+/// Copies the binaries that the forest does not have yet, and returns `programs` with the paths of the copies.
+pub fn make(layout: &Layout, forest: &ForestId, programs: &Programs) -> Result<Programs, Failure> {
     each(programs, |source| {
-        if is_known(source) {
-            return Ok(source.to_owned());
-        }
         let place = place(layout, forest, source)?;
         if !place.exists() {
             files::make_dir(place.parent().unwrap_or(Path::new("/")))?;
@@ -194,25 +182,21 @@ mod tests {
         let [grove, elm]: [ForestId; 2] = ["grove", "elm"].map(|name| name.parse().unwrap());
         let build = dir.path().join("forest-agent");
         std::fs::write(&build, "first").unwrap();
-        let first = make(&layout, &grove, &programs(&build), None).unwrap();
+        let first = make(&layout, &grove, &programs(&build)).unwrap();
         assert_eq!(first, planned(&layout, &grove, &programs(&build)).unwrap());
-        assert_eq!(make(&layout, &grove, &first, None).unwrap(), first, "it is its own copy");
-        let shared = make(&layout, &elm, &programs(&build), None).unwrap();
+        assert_eq!(make(&layout, &grove, &first).unwrap(), first, "it is its own copy");
+        let shared = make(&layout, &elm, &programs(&build)).unwrap();
         let inode = |path: &Path| path.metadata().unwrap().ino();
         assert_eq!(inode(&first.agent), inode(&shared.agent));
         assert_ne!(inode(&first.agent), inode(&build));
 
         // As `cp` does it: the same file has another content.
         std::fs::write(&build, "second build").unwrap();
-        let second = make(&layout, &grove, &programs(&build), Some(&first)).unwrap();
+        let second = make(&layout, &grove, &programs(&build)).unwrap();
         let text = |programs: &Programs| std::fs::read_to_string(&programs.agent).unwrap();
         assert_eq!((text(&first), text(&second)), ("first".to_owned(), "second build".to_owned()));
         sweep(&layout, &grove, &second);
         assert!(!first.agent.exists() && second.agent.exists() && shared.agent.exists());
-
-        // A forest of an earlier build runs what lies elsewhere.
-        let old = programs(&build);
-        assert_eq!(make(&layout, &grove, &old, Some(&old)).unwrap(), old);
     }
 
     #[tokio::test]

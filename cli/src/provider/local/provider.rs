@@ -330,7 +330,7 @@ impl Provider for Local {
     }
 
     async fn supply(&self, plan: &Plan, newer: &Programs, _: &mut Progress) -> Result<Programs, Failure> {
-        copies::make(&self.layout, &plan.id, newer, Some(&plan.programs))
+        copies::make(&self.layout, &plan.id, newer)
     }
 
     /// The agent executes its successor and its servers do not notice; the engine lets its clients go first. Which node has
@@ -362,7 +362,7 @@ impl Provider for Local {
 impl Local {
     /// The forest runs these programs from now on, by copies of its own.
     fn adopt(&self, plan: &mut Plan, next: &Programs) -> Result<(), Failure> {
-        let made = copies::make(&self.layout, &plan.id, next, Some(&plan.programs))?;
+        let made = copies::make(&self.layout, &plan.id, next)?;
         if made != plan.programs {
             plan.programs = made;
             self.store.update(|registry| {

@@ -28,7 +28,6 @@ pub(super) struct Kept {
     /// By node.
     pub(super) machines: BTreeMap<String, Machine>,
     /// What the engines are given.
-    #[serde(default)]
     pub(super) gifts: Gifts,
 }
 

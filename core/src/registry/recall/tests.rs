@@ -31,7 +31,7 @@ fn what_another_program_drops_comes_back_and_what_it_wrote_stays() {
     assert_eq!(whole.forest(&"grove".parse().unwrap()), copy.forest(&"grove".parse().unwrap()));
     assert_eq!(names(&whole), ["n1", "go"]);
     assert_eq!(whole.recalled(&copy), None);
-    // A registry of before revisions were counted, cut in the same way.
+    // The same happens to a registry of the Go tool, which has no revision.
     let mut old = grown();
     old.as_object_mut().unwrap().remove("revision");
     assert!(cut.recalled(&parse(&old)).unwrap().forest(&"grove".parse().unwrap()).is_some());

@@ -15,7 +15,7 @@ use crate::volume::{furnish, messages};
 fn who_lost_his_disk_joins_empty_once_a_person_says_so() {
     for server in nats::servers() {
         let mut forest = Forest::grown(&server, 3);
-        // The stores of agents of before have no marks: each is adopted, the founder's and those of who joined.
+        // Every running node restores its identity files, whether it is the founder or joined later.
         let marks =
             |node: &Node| ["jetstream/forest-store.json", "state/store.json"].map(|name| node.path(name));
         forest.nodes.iter().flat_map(marks).for_each(|file| fs::remove_file(file).unwrap());

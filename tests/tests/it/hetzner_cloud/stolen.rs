@@ -46,7 +46,7 @@ fn newer_engine(laptop: &Laptop) -> PathBuf {
 fn what_a_node_wrote_is_run_by_no_other() {
     let (cloud, laptop) = grove();
     is_robbed(&cloud);
-    // As if an older morpheus had planted it, which keeps no such record.
+    // As if the forest had been planted from another machine, which has the record.
     let _ = fs::remove_dir_all(laptop.path(".local/state/morpheus/programs"));
     let engine = newer_engine(&laptop);
     laptop.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).exits(0);
@@ -104,7 +104,7 @@ fn no_machine_is_deleted_for_what_another_node_wrote() {
         let answer = format!(r#"{{"status": "left", "lost": []{emptied}}}"#);
         script(&laptop.path("bin/ssh"), &format!("#!/bin/sh\necho '{answer}'\n"));
     };
-    // An agent of before, and one that did not leave by itself.
+    // Only an explicit confirmation from the agent allows the deletion.
     for told in ["", r#", "emptied": false"#] {
         says(told);
         let refused = shrink(&[]).exits(1).json();

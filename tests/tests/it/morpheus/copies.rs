@@ -1,7 +1,7 @@
 //! Forests whose programs come from a clone that is gone.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
@@ -9,7 +9,6 @@ use forest_tests::process::signal;
 use forest_tests::programs::copy;
 use forest_tests::wait::until;
 use rustix::process::Signal;
-use serde_json::Value;
 
 use super::{Laptop, names};
 use crate::schema;
@@ -56,45 +55,17 @@ fn a_forest_outlives_the_clone_that_it_came_from() {
     assert_eq!(laptop.processes(), []);
 }
 
-/// As builds before the copies planted them: record, settings and link lead into the clone.
-fn lead_out(laptop: &Laptop, programs: &[PathBuf; 2]) {
-    let local = laptop.state.path().join("morpheus/local");
-    let registry = local.join("registry.json");
-    let mut json: Value = serde_json::from_slice(&fs::read(&registry).unwrap()).unwrap();
-    let record = &mut json["forests"]["grove"]["programs"];
-    let copies = [&record["agent"], &record["binary"]].map(|path| path.as_str().unwrap().to_owned());
-    record["agent"] = programs[0].to_str().into();
-    record["binary"] = programs[1].to_str().into();
-    for name in names("grove", 1..=2) {
-        let node = local.join("forests/grove").join(name);
-        let settings = fs::read_to_string(node.join("agent.yaml")).unwrap();
-        fs::write(node.join("agent.yaml"), settings.replace(&copies[1], programs[1].to_str().unwrap()))
-            .unwrap();
-        fs::remove_file(node.join("forest-agent")).unwrap();
-        std::os::unix::fs::symlink(&programs[0], node.join("forest-agent")).unwrap();
-    }
-    fs::write(&registry, json.to_string()).unwrap();
-    fs::remove_dir_all(local.join("forests/grove/.programs")).unwrap();
-}
-
 #[test]
-fn a_forest_of_an_earlier_build_that_lost_its_programs_is_given_others() {
+fn repair_replaces_lost_binaries_with_the_named_ones() {
     let laptop = Laptop::new();
-    let (dir, programs) = clone(&laptop);
+    let (_, replacements) = clone(&laptop);
     laptop.done(&["plant", "local", "--nodes", "2", "--name", "grove"]);
-    kill(&laptop, "/grove");
-    lead_out(&laptop, &programs);
-    laptop.done(&["grow", "grove", "--repair"]);
-    laptop.well("grove", 2);
-    assert!(runs(&laptop, &programs[1]), "it goes on as it was planted");
-
-    fs::remove_dir_all(dir).unwrap();
+    fs::remove_dir_all(laptop.state.path().join("morpheus/local/forests/grove/.programs")).unwrap();
     kill(&laptop, "/grove-node-2");
     let (code, told) = laptop.run(&["grow", "grove", "--repair"]);
     assert_eq!((code, &told["error"]["reason"]), (Some(1), &"program_missing".into()), "{told:#}");
     assert!(told["error"]["message"].as_str().unwrap().contains("--agent-binary FILE"), "{told:#}");
-    let others = [agent_binary(), nats::server()];
-    let repaired = laptop.done(&[&["grow", "grove", "--repair"], &options(&others)[..]].concat());
+    let repaired = laptop.done(&[&["grow", "grove", "--repair"], &options(&replacements)[..]].concat());
     schema::check("grow", &repaired);
     // The node that ran on has them too, for the next time, and says that its server is the one of before.
     until("it is told", || {
@@ -105,8 +76,4 @@ fn a_forest_of_an_earlier_build_that_lost_its_programs_is_given_others() {
     laptop.done(&["grow", "grove", "--repair"]);
     laptop.well("grove", 2);
     laptop.done(&["teardown", "grove"]);
-}
-
-fn runs(laptop: &Laptop, program: &Path) -> bool {
-    laptop.processes().iter().any(|(_, line)| line.contains(program.to_str().unwrap()))
 }

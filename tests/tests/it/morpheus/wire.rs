@@ -12,11 +12,8 @@ use forest_core::secret::Secret;
 use forest_core::secrets::Record;
 use forest_tests::capture::Capture;
 use forest_tests::client::{Client, Publisher, existing, make, put};
-use forest_tests::process::signal;
-use forest_tests::traces::files_with;
 use forest_tests::wait::{random_moment, rounds, until};
 use forest_tests::{nats, route};
-use rustix::process::Signal;
 use serde_json::Value;
 
 use super::Laptop;
@@ -136,15 +133,13 @@ fn nothing_between_nodes_is_in_clear() {
 }
 
 #[test]
-fn killed_at_any_moment_a_forest_of_before_is_encrypted_all_the_same() {
+fn ca_rotation_resumes_after_being_killed_at_any_moment() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
     streams(&laptop);
     let mut acknowledged = 0;
     for round in 1..=rounds(3, 30) {
-        of_before(&laptop);
-        assert_eq!(encrypts(&laptop), [false; 3]);
         let publisher = Publisher::patient(laptop.at(4222), "on2.new", PATIENCE);
         let mut command = laptop.start(&["rotate-secrets", "grove", "--ca"]);
         random_moment(Duration::from_secs(4));
@@ -152,29 +147,11 @@ fn killed_at_any_moment_a_forest_of_before_is_encrypted_all_the_same() {
         println!("round {round}: killed at {:?}", laptop.record().progress());
         laptop.done(&["rotate-secrets", "grove", "--ca"]);
         let published = publisher.stop();
-        // Between the two commands half of the servers may not reach the others: what was acknowledged is there.
         acknowledged += u64::try_from(published.acknowledged.len()).unwrap();
         assert!(stored(&laptop)[0] >= acknowledged, "round {round}: of {acknowledged}");
         assert_eq!(encrypts(&laptop), [true; 3], "round {round}");
     }
     laptop.done(&["teardown", "grove"]);
-}
-
-/// Makes a forest one that an earlier release has planted: without an authority, and with servers that never had one.
-fn of_before(laptop: &Laptop) {
-    laptop.processes().iter().for_each(|(pid, _)| signal(*pid, Signal::KILL));
-    until("they are gone", || laptop.processes().is_empty().then_some(()));
-    let dir = laptop.state.path();
-    for file in files_with(dir, &["\"authority\""]) {
-        let mut text: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-        if text.as_object_mut().unwrap().remove("authority").is_some_and(|authority| authority.is_object()) {
-            fs::write(&file, text.to_string()).unwrap();
-        } else {
-            fs::remove_file(&file).unwrap();
-        }
-    }
-    laptop.done(&["grow", "grove", "--repair"]);
-    laptop.members("grove");
 }
 
 fn encrypts(laptop: &Laptop) -> Vec<bool> {
@@ -190,31 +167,11 @@ fn takes(at: SocketAddr, record: &Record, authority: Authority) -> bool {
     stream.write_all(b"PING\r\n").is_ok() && stream.read(&mut [0; 64]).is_ok_and(|read| read > 0)
 }
 
-fn encrypted_and_replaced(server: &Path) {
+fn assert_ca_is_replaced(server: &Path) {
     let laptop = Laptop::of(server);
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
     streams(&laptop);
-    of_before(&laptop);
-    assert_eq!(encrypts(&laptop), [false; 3]);
-    let file = laptop.state.path().join("routes");
-    let clear = Capture::start(&file, &[6222]);
-    let sent = canaries(&laptop);
-    // Of what is captured some may be lost on a busy machine.
-    clear.shows(&sent);
-    assert!(!clear.finds(&sent).is_empty(), "it is in clear");
-
-    // The server with the stream's only copy is restarted meanwhile.
-    let publisher = Publisher::patient(laptop.at(4222), "on2.new", forest_tests::wait::PATIENCE);
-    laptop.done(&["rotate-secrets", "grove", "--ca"]);
-    let published = publisher.stop();
-    println!("{}: longest gap {:.1?}", server.display(), published.longest_gap);
-    assert_eq!(published.sent, published.acknowledged.len());
-    assert_eq!(encrypts(&laptop), [true; 3]);
-    let routes = Capture::start(&file, &[6222]);
-    assert_eq!(routes.finds(&canaries(&laptop)), [""; 0]);
-    assert_eq!(stored(&laptop), [40 + u64::try_from(published.sent).unwrap(), 40]);
-
     let (old, pids) = (laptop.record(), laptop.engines());
     // One without an authority that was cut short is finished first.
     let mut command = laptop.start(&["rotate-secrets", "grove"]);
@@ -233,12 +190,12 @@ fn encrypted_and_replaced(server: &Path) {
 }
 
 #[test]
-fn a_forest_of_before_is_encrypted_by_one_command_and_another_replaces_its_authority() {
-    encrypted_and_replaced(&nats::servers()[0]);
+fn ca_rotation_replaces_the_ca_without_restarting_servers() {
+    assert_ca_is_replaced(&nats::servers()[0]);
 }
 
 #[test]
 fn the_same_on_the_old_version() {
     let servers = nats::servers();
-    encrypted_and_replaced(servers.get(1).expect("two versions are needed: run make tools"));
+    assert_ca_is_replaced(servers.get(1).expect("two versions are needed: run make tools"));
 }

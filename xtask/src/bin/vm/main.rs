@@ -4,7 +4,6 @@
 
 mod classic;
 mod cloud;
-mod earlier;
 mod machines;
 mod nimsforest;
 mod outages;
@@ -33,7 +32,6 @@ const SCENARIOS: &[Scenario] = &[
     ("power-on", Some(1), power_on::play),
     ("unit", Some(1), unit::play),
     ("outages", Some(1), outages::play),
-    ("earlier", Some(1), earlier::play),
     ("rest", Some(1), rest::play),
     ("refusals", Some(2), refusals::play),
     ("registry", Some(2), registry::play),

@@ -1,6 +1,8 @@
 //! The unit under a real systemd: what systemd says of it, an agent that freezes, one that is killed, one that is
 //! replaced by a newer one. The engine notices nothing of any of it.
 
+use std::time::{Duration, Instant};
+
 use crate::machines::Guest;
 use anyhow::{Context, ensure};
 
@@ -8,6 +10,8 @@ use crate::stage::{Stage, saw};
 
 /// The most that `systemd-analyze security` may say.
 const EXPOSURE: f32 = 3.0;
+/// Twice the unit's `TimeoutStartSec`.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 const UNITS: &str = "/etc/systemd/system";
 /// CAP_SYS_ADMIN among a process's capabilities.
 const SYS_ADMIN: u64 = 1 << 21;
@@ -23,6 +27,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     let servers = servers(guest)?;
     frozen(guest)?;
     killed(guest)?;
+    killed_while_share_hangs(stage, guest)?;
     replaced(guest)?;
     stopped(guest, &servers)
 }
@@ -129,6 +134,28 @@ fn killed(guest: &mut Guest) -> anyhow::Result<()> {
     let (pid, servers, restarts) = (property(guest, "MainPID")?, servers(guest)?, restarts(guest)?);
     guest.sh(&format!("kill -KILL {pid}"))?;
     taken_over(guest, "killed (SIGKILL), and restarted", restarts, &pid, &servers)
+}
+
+/// systemd builds a mount namespace for every start of the agent. A mounted share that hangs must not block that.
+fn killed_while_share_hangs(stage: &Stage, guest: &mut Guest) -> anyhow::Result<()> {
+    let pid = property(guest, "MainPID")?;
+    let servers_before = servers(guest)?;
+    stage.lab.storage.reachable(false)?;
+    guest.until_health("the share check warns", |health| {
+        health["checks"]["share:mounted"][0]["status"] == "warn"
+    })?;
+    let killed_at = Instant::now();
+    guest.sh(&format!("kill -KILL {pid}"))?;
+    guest.wait("a new agent runs", |guest| {
+        let restarted = property(guest, "MainPID")? != pid && property(guest, "SubState")? == "running";
+        Ok(restarted.then_some(()))
+    })?;
+    let took = killed_at.elapsed();
+    saw("agent restarted while the share hangs", format!("{:.1} s", took.as_secs_f32()));
+    ensure!(took < RESTART_TIMEOUT, "the restart took {took:?}");
+    ensure!(servers(guest)? == servers_before, "the servers were restarted");
+    stage.lab.storage.reachable(true)?;
+    guest.healthy().context("after the share came back").map(drop)
 }
 
 /// A newer agent in the old one's place, and `systemctl reload`.

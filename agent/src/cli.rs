@@ -51,6 +51,15 @@ pub enum Command {
     },
     /// Look at every step of `run` and do none: what would change, what would fail and why
     Check(Common),
+    /// Check that this binary can read the node's state; upgrades run this on the new binary
+    #[command(hide = true)]
+    CheckState {
+        /// The state directory; by default the one in agent.yaml
+        state_dir: Option<PathBuf>,
+        /// Options of every command.
+        #[command(flatten)]
+        common: Common,
+    },
     /// Leave the forest for good: streams are moved to the others, then the engine ends and the entry goes
     Leave {
         /// Also where streams or the quorum would be lost; says what it destroyed
@@ -196,6 +205,12 @@ pub struct Common {
 }
 
 impl Command {
+    /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
+    /// change the state are exempt, so that an operator can still diagnose the node.
+    pub fn needs_readable_state(&self) -> bool {
+        !matches!(self, Self::Check(_) | Self::Status { .. } | Self::Register { dry_run: true, .. })
+    }
+
     /// The options that this command shares with all others.
     pub fn common(&self) -> &Common {
         match self {
@@ -206,6 +221,7 @@ impl Command {
             | Self::Rejoin(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }
+            | Self::CheckState { common, .. }
             | Self::Uninstall { common, .. }
             | Self::Leave { common, .. }
             | Self::Restart { common, .. }

@@ -15,6 +15,8 @@ use crate::fault::{Fault, chain};
 use crate::files::{FileIdentity, identity, put};
 use crate::settings::Settings;
 
+pub mod format;
+
 /// Every such file, with whose it is, and what stands in for one that is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum File {

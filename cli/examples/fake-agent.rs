@@ -54,6 +54,9 @@ async fn run() -> Outcome<ExitCode> {
         writeln!(std::io::stdout(), "forest-agent 0.0.0")?;
         return Ok(ExitCode::SUCCESS);
     }
+    if arguments[1] == "check-state" {
+        return Ok(ExitCode::SUCCESS);
+    }
     assert_eq!((arguments[1].as_str(), arguments[2].as_str()), ("run", "--config"));
     let text = std::fs::read_to_string(&arguments[3])?;
     let settings = Settings(raw::read(&text).map_err(|problem| problem.to_string())?);

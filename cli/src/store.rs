@@ -237,7 +237,9 @@ pub fn failed(err: &DoorError) -> Failure {
     let reason = err.reason();
     let sentence = chain(err);
     match reason {
-        Reason::RegistryServerUnfit => Failure::new(reason, format!("{sentence}; {}", reason.remedy())),
+        Reason::RegistryServerUnfit | Reason::ShareFormat => {
+            Failure::new(reason, format!("{sentence}; {}", reason.remedy()))
+        }
         _ => Failure::new(reason, sentence),
     }
 }

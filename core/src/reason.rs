@@ -97,6 +97,8 @@ reasons! {
     RegistryQuarantined = "registry_quarantined", "look at the corrupt copy, then delete it";
     /// What the nodes share says less than before: another program dropped what it does not know, or an old copy was put back.
     RegistryBehind = "registry_behind", "wait: the agents put back what is missing";
+    /// The registry or the forest's secrets on the share have a format that this build cannot read. The file is left unchanged, and running servers continue.
+    ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
     /// registry.json or its directory cannot be read.
     RegistryUnreadable = "registry_unreadable", "check the path and its permissions";
     /// The registry's file system does not answer in time.
@@ -140,6 +142,8 @@ reasons! {
     StoreOther = "store_other", "is the right volume mounted? Mount it, and the agent goes on by itself; if the node is to begin anew, move what lies there aside, then: forest-agent restart --accept-empty-store";
     /// state_dir or runtime_dir cannot be written.
     StateDir = "state_dir", "check state_dir and runtime_dir, and the space left there";
+    /// The node's state has a format that this forest-agent cannot read. Nothing was changed.
+    StateFormat = "state_format", "install a forest-agent that reads this format, such as the version that last ran on this node";
 
     /// The engine's executable is not there.
     EngineMissing = "engine_missing", "install it at engine.binary, or set engine.download";

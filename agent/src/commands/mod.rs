@@ -3,6 +3,7 @@
 
 mod anew;
 mod check;
+mod check_state;
 mod forget;
 mod hand_over;
 mod install;
@@ -22,7 +23,7 @@ mod uninstall;
 mod upgrade;
 
 use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ use crate::engine::program::Versions;
 use crate::fault::{Fault, SUDO, chain};
 use crate::logging::LogEnv;
 use crate::settings::{ConfigError, Settings};
+use crate::state::format;
 use crate::steps::{Kept, Means};
 use output::{explain, print_json};
 
@@ -116,11 +118,20 @@ pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
     if let Command::Mount(common) = &cli.command {
         return conclude(mount::run(common, environment), common.json);
     }
+    // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
+    if let Command::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
+        return conclude(check_state::run(state_dir, common.json), common.json);
+    }
     let mut settings = match Settings::load(&common.config) {
         Ok(settings) => settings,
         Err(err) => return refuse(&err, common.json),
     };
     settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
+    if cli.command.needs_readable_state()
+        && let Err(failure) = require_readable_state(&settings.state_dir)
+    {
+        return conclude(Err(failure), common.json);
+    }
     let settings = Arc::new(settings);
     let result = match &cli.command {
         Command::Run(common) => run::run(&settings, common, environment),
@@ -131,6 +142,7 @@ pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
         Command::Completions { .. } | Command::Mount(_) => Ok(ExitCode::SUCCESS),
         Command::Register { dry_run, common } => register::run(&settings, common, environment, *dry_run),
         Command::Check(common) => check::run(&settings, common, environment),
+        Command::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
         Command::Forget { node, rescue, common } => {
             forget::run(&settings, common, environment, node, *rescue)
         }
@@ -148,6 +160,20 @@ pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
         Command::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
     conclude(result, common.json)
+}
+
+/// Fails unless this build can read the state in `state_dir`.
+///
+/// An unknown format exits with [`EXIT_CONFIG`], so that systemd does not restart the agent every second. The message
+/// includes the reason code because there is no /health to report it.
+fn require_readable_state(state_dir: &Path) -> Result<(), Failure> {
+    format::check(state_dir).map_err(|mut fault| {
+        if fault.reason != Reason::StateFormat {
+            return fault.into();
+        }
+        fault.message = format!("{}: {}", fault.reason, fault.message);
+        Failure::from(fault).exiting(EXIT_CONFIG)
+    })
 }
 
 /// Says why a command failed, if it did.

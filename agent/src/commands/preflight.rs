@@ -10,6 +10,7 @@ use crate::engine::ports::{Holder, holder};
 use crate::fault::{Fault, chain};
 use crate::files;
 use crate::settings::Settings;
+use crate::state::format;
 use crate::steps::{Look, can_make};
 
 /// state_dir and runtime_dir.
@@ -18,6 +19,7 @@ pub(super) fn own_dirs(settings: &Settings) -> Result<Look, Fault> {
         can_make(dir, Reason::StateDir)?;
         files::check_own(dir).map_err(|err| Fault::new(Reason::StateDir, chain(&err)))?;
     }
+    format::check(&settings.state_dir)?;
     Ok(Look::Stands(settings.state_dir.display().to_string()))
 }
 

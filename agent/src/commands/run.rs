@@ -33,6 +33,7 @@ use crate::node::{
 };
 use crate::settings::{EngineKind, Settings};
 use crate::signals::{Request, Signals, execute};
+use crate::state::format;
 use crate::steps::{self, Kept};
 use crate::{logging, probe, systemd};
 
@@ -62,6 +63,12 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
     }
     witness::open(settings)?;
     let lock = lock(&settings.state_dir.join("agent.lock"))?;
+    // Check again under the lock: another agent may have migrated the state since the first check.
+    super::require_readable_state(&settings.state_dir)?;
+    if let Err(err) = format::record(&settings.state_dir) {
+        // A full disk must not keep the agent from starting.
+        tracing::warn!(err = chain(&err), "failed to record the state format");
+    }
     loop {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).thread_keep_alive(SPARE_THREAD).enable_all().build();
@@ -267,16 +274,19 @@ fn first_snapshot(settings: &Settings) -> Snapshot {
     }
 }
 
-/// Before a newer agent takes over: can its configuration be read, and does it run at all? Else this one stays.
+/// Returns the check that precedes a reload: the config must load, and the new binary must run and be able to read
+/// the node's state. Otherwise this agent keeps running.
 fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck> {
     Arc::new(move || {
         let (config, executable) = (config.clone(), executable.clone());
         async move {
-            Settings::load(&config).map_err(|err| err.to_string())?;
+            let settings = Settings::load(&config).map_err(|err| err.to_string())?;
             let executable = executable.ok_or("the path of this executable is not known")?;
             let path = executable.display();
             match tokio::time::timeout(VERSION_DEADLINE, version(&executable)).await {
-                Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => Ok(()),
+                Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => {
+                    format::check_with(&executable, &settings.state_dir).await.map_err(|fault| fault.message)
+                }
                 Ok(Ok(output)) if output.status.success() => {
                     Err(format!("{path} --version does not answer as forest-agent does"))
                 }

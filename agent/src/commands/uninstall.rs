@@ -32,6 +32,7 @@ const STATE: &[&str] = &[
     "engine-version",
     "events",
     "files",
+    "format",
     "instance",
     "leave",
     "limits",

@@ -32,6 +32,7 @@ use crate::files;
 use crate::health::client;
 use crate::node::{EventRecord, NO_RELOAD};
 use crate::settings::{Download, Settings};
+use crate::state::format;
 
 const PAUSE: Duration = Duration::from_millis(250);
 /// A program that is asked for its version.
@@ -193,6 +194,11 @@ impl Upgrade<'_> {
         explain(&format!("fetching {}", printable(&download.url)));
         fetch(download, &new).await?;
         try_out(&new).await?;
+        if let Err(fault) = format::check_with(&new, &self.settings.state_dir).await {
+            // The next upgrade overwrites a file that cannot be removed.
+            let _ = fs::remove_file(&new);
+            return Err(fault.into());
+        }
         let moved = match fs::remove_file(&old) {
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),
             _ => fs::hard_link(&target, &old).and_then(|()| fs::rename(&new, &target)),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::args::Timeout;
@@ -81,6 +82,10 @@ impl Upgrade {
         let left = counted(forest.plan.members.len().saturating_sub(fates.len()), "node");
         let problem = fates.iter().find_map(|(node, _, end)| {
             let failure = end.as_ref().err()?;
+            if failure.reason == Reason::StateFormat {
+                // The node refused the new agent and is still running.
+                return Some(Failure::new(failure.reason, format!("{}; {left} left as before", failure.message)));
+            }
             let message = format!(
                 "{node} did not come back: {}; {left} left as before. Next: morpheus logs {} {node}; then run the upgrade \
                  again to go on, or with the programs of before to go back, unless newer servers have written since",

@@ -17,6 +17,8 @@ use crate::ui::progress::Progress;
 
 /// So long a program may take to say what it is.
 const ANSWER: Duration = Duration::from_secs(5);
+/// Maximum time for `forest-agent check-state`.
+const CHECK_STATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// With this ssh says that it came to nobody.
 const NOT_REACHED: i32 = 255;
 /// No agent says more, in bytes; a node that was stolen may never end.
@@ -28,6 +30,29 @@ pub async fn is_agent(path: &Path) -> bool {
     command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
     let answer = tokio::time::timeout(ANSWER, command.output()).await;
     answer.is_ok_and(|output| output.is_ok_and(|output| output.stdout.starts_with(b"forest-agent ")))
+}
+
+/// Checks that the agent binary at `path` can read the state of `node` in `state_dir`, both on this machine.
+///
+/// # Errors
+/// `state_format` unless `forest-agent check-state` succeeds in time. The message includes the agent's explanation.
+pub async fn check_state(path: &Path, node: &str, state_dir: &Path) -> Result<(), Failure> {
+    let mut command = Command::new(path);
+    command.arg("check-state").arg(state_dir).env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    let cause = match tokio::time::timeout(CHECK_STATE_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => return Ok(()),
+        Ok(Ok(output)) => {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)
+        }
+        Ok(Err(err)) => err.to_string(),
+        Err(_) => format!("no answer within {} s", CHECK_STATE_TIMEOUT.as_secs()),
+    };
+    let message = format!(
+        "{} cannot read the state of {node} ({cause}); nothing was changed: name a forest-agent that reads its format",
+        path.display()
+    );
+    Err(Failure::new(Reason::StateFormat, message))
 }
 
 /// Runs a command of an agent, whose `arguments` these are; its JSON. `input` is told on its standard input. Progress is shown

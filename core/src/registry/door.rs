@@ -244,6 +244,8 @@ pub enum Kind {
     NoFile,
     /// What is behind the door does not do what the algorithm rests on, as `source` says in words.
     Unfit,
+    /// The document declares a format version that this build cannot read.
+    UnknownFormat,
     /// No name may begin with a dot there.
     NoDotNames,
     /// Any other failure, without effect.
@@ -275,6 +277,7 @@ impl DoorError {
             Kind::Unreachable => Reason::RegistryUnreachable,
             Kind::Unfit => Reason::RegistryServerUnfit,
             Kind::NoDotNames => Reason::ShareDotNames,
+            Kind::UnknownFormat => Reason::ShareFormat,
             _ if reads => Reason::RegistryUnreadable,
             Kind::ReadOnly | Kind::Denied => Reason::RegistryReadOnly,
             _ => Reason::RegistryWrite,

@@ -22,6 +22,7 @@ pub mod door;
 pub mod flock;
 pub mod followed;
 pub mod forests;
+mod format;
 pub mod fs;
 mod intent;
 mod lease;

@@ -3,6 +3,7 @@
 use super::clock::{Backoff, Clock};
 use super::document::{Corrupt, Document, Files, join};
 use super::door::{Door, DoorError, Kind, Tag, optional};
+use super::format;
 use super::limits::Limits;
 use crate::reason::Reason;
 
@@ -134,15 +135,22 @@ impl Bad {
 
 /// One look at the document.
 pub(super) fn look<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
-    found(stands(door, &files.file)?)
+    found(door, files, stands(door, &files.file)?)
 }
 
 /// The same under the lease: what is worked out from it must be the newest.
 pub(super) fn look_anew<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
-    found(judged(door.read_anew(&files.file))?)
+    found(door, files, judged(door.read_anew(&files.file))?)
 }
 
-fn found<D: Document>((stands, tag): (Stands, Tag)) -> Result<Found<D>, DoorError> {
+fn found<D: Document>(
+    door: &dyn Door,
+    files: &Files,
+    (stands, tag): (Stands, Tag),
+) -> Result<Found<D>, DoorError> {
+    if let Stands::Bytes(bytes) = &stands {
+        format::check(door, &files.file, bytes)?;
+    }
     let what = match &stands {
         Stands::Nothing => Corrupt("missing".to_owned()),
         Stands::Unfit(what) => Corrupt(what.clone()),
@@ -160,7 +168,10 @@ pub(super) fn last_good<D: Document>(door: &dyn Door, files: &Files) -> Result<L
     Ok(match stands(door, &files.last_good)?.0 {
         Stands::Nothing => LastGood::None,
         Stands::Unfit(_) => LastGood::Bad,
-        Stands::Bytes(bytes) => D::parse(&bytes).map_or(LastGood::Bad, LastGood::Good),
+        Stands::Bytes(bytes) => {
+            format::check(door, &files.last_good, &bytes)?;
+            D::parse(&bytes).map_or(LastGood::Bad, LastGood::Good)
+        }
     })
 }
 

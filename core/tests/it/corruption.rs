@@ -113,6 +113,42 @@ fn without_a_good_copy_the_update_is_refused_and_the_file_kept() {
 }
 
 #[test]
+fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
+    let (clock, limits) = virtual_clock();
+    let valid_in_format_1: &[u8] = br#"{"format_version": 2, "nodes": {}}"#;
+    let invalid_in_format_1: &[u8] = br#"{"format_version": 2, "nodes": 7}"#;
+    let cases = [
+        (valid_in_format_1, WHOLE.as_bytes()),
+        (invalid_in_format_1, WHOLE.as_bytes()),
+        // The document is damaged, and only its last good copy declares the format.
+        (&b"{"[..], invalid_in_format_1),
+    ];
+    for (document, copy) in cases {
+        let bench = Plain::new();
+        bench.put("registry.json", document);
+        bench.put(".registry.last-good.json", copy);
+        let err = read::<Registry>(&*bench.door(), &clock, &limits, &Files::default()).unwrap_err();
+        assert_eq!(err.reason().code(), "share_format", "{err}");
+        let err = mark(&*bench.door(), &clock, &elsewhere("a"), &limits, "a").unwrap_err();
+        assert_eq!(err.reason().unwrap().code(), "share_format", "{err}");
+        assert_eq!(bench.get("registry.json").unwrap(), document);
+        assert_eq!(bench.get(".registry.last-good.json").unwrap(), copy);
+        assert_eq!(bench.corrupt_copies(), [""; 0]);
+    }
+}
+
+#[test]
+fn document_in_format_1_is_updated_whatever_its_version_key_says() {
+    let (clock, limits) = virtual_clock();
+    for document in [r#"{"format_version": 1, "forests": {}}"#, r#"{"version": 7, "forests": {}}"#] {
+        let bench = Plain::new();
+        bench.put("registry.json", document.as_bytes());
+        mark(&*bench.door(), &clock, &elsewhere("a"), &limits, "a").unwrap();
+        assert!(marked(&bench.registry(), "a"), "{document}");
+    }
+}
+
+#[test]
 fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     let (clock, limits) = virtual_clock();
     let (bench, _) = written(&clock, &limits);

@@ -70,6 +70,7 @@ mod share_away;
 mod ssh_forest;
 #[cfg(test)]
 mod state_files;
+mod state_format;
 #[cfg(test)]
 mod uninstall;
 #[cfg(test)]

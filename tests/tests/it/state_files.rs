@@ -37,6 +37,7 @@ const ROWS: &[(&[&str], End)] = &[
     (&["jetstream/forest-store.json"], Back),
     (&["state/registry.json"], Back),
     (&["state/secrets.json"], Back),
+    (&["state/format.json"], Left),
     (&["state/instance"], Left),
     (&["state/removed"], Left),
     (&["state/leave.json"], Left),

@@ -237,6 +237,7 @@ impl Provider for Local {
         self.check_ports(&plan, &dead).await?;
         let mended = copies::mended(forest, &plan.programs, named).await?;
         if let Some(next) = &mended {
+            self.check_state(&plan, next).await?;
             self.adopt(&mut plan, next)?;
         }
         let mut progress = ui.progress();
@@ -326,6 +327,7 @@ impl Provider for Local {
             engine: before.engine,
         };
         copies::are_themselves(&next).await?;
+        self.check_state(plan, &next).await?;
         Ok(next)
     }
 
@@ -360,6 +362,14 @@ impl Provider for Local {
 }
 
 impl Local {
+    /// Checks that the agent in `next` can read the state of every member, before any node is changed.
+    async fn check_state(&self, plan: &Plan, next: &Programs) -> Result<(), Failure> {
+        for node in &plan.members {
+            agent::check_state(&next.agent, node.as_str(), &self.layout.node(&plan.id, node).state()).await?;
+        }
+        Ok(())
+    }
+
     /// The forest runs these programs from now on, by copies of its own.
     fn adopt(&self, plan: &mut Plan, next: &Programs) -> Result<(), Failure> {
         let made = copies::make(&self.layout, &plan.id, next)?;

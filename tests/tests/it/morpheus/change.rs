@@ -194,6 +194,26 @@ fn an_older_server_is_refused_before_anything_is_changed_and_a_newer_one_loses_n
 }
 
 #[test]
+fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
+    let laptop = Laptop::new();
+    laptop.done(&["plant", "local", "--nodes", "1", "--name", "grove"]);
+    let local = laptop.state.path().join("morpheus/local");
+    let installed_agent =
+        || std::fs::read_link(local.join("forests/grove/grove-node-1/forest-agent")).unwrap();
+    let before = installed_agent();
+    let incompatible = laptop.state.path().join("incompatible-agent");
+    crate::state_format::write_incompatible_agent(&incompatible);
+
+    let (code, result) = laptop.run(&["upgrade", "grove", "--agent", incompatible.to_str().unwrap()]);
+
+    assert_eq!((code, &result["error"]["reason"]), (Some(1), &"state_format".into()), "{result:#}");
+    assert_eq!(installed_agent(), before);
+    assert!(!std::fs::read_to_string(local.join("registry.json")).unwrap().contains("incompatible-agent"));
+    laptop.well("grove", 1);
+    laptop.done(&["teardown", "grove"]);
+}
+
+#[test]
 fn an_upgrade_that_goes_on_brings_back_who_is_away_before_it_touches_who_serves() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);

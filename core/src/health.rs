@@ -84,28 +84,28 @@ pub struct HealthReport {
     pub step: String,
     /// The child process with the NATS server in it.
     pub engine: EngineReport,
-    /// What this node is to NimsForest.
+    /// The node's NimsForest role.
     pub role: Role,
-    /// What the engine has to do, as it says itself.
+    /// The load that the engine reports.
     pub load: Load,
     /// The highest load of the engine in each minute of the last hour, oldest first, in percent of one core; at most 60.
     pub cpu_hour: Vec<u16>,
     /// How far this node has carried out a rotation of the forest's credentials; `null` where not so far as is
     /// recorded, and beside NimsForest.
     pub rotation: Option<Progress>,
-    /// Does its server encrypt all that it tells the others?
+    /// Whether the server's routes use TLS.
     pub encrypts: bool,
-    /// Who leads the meta group, as its server knows; `null` where nobody does.
+    /// The meta leader according to this node's server, or `null` if there is none.
     pub leader: Option<String>,
-    /// Did this node found the group?
+    /// Whether this node is the founder.
     pub founder: bool,
-    /// Does it run the witness?
+    /// Whether this node runs the witness.
     pub witness: bool,
-    /// What JetStream holds on this node; `null` while its server does not tell.
+    /// JetStream usage on this node, or `null` while the server does not report it.
     pub jetstream: Option<JetStreamReport>,
     /// The certificate by which the others know this node's servers; `null` where they encrypt nothing.
     pub certificate: Option<CertificateReport>,
-    /// Where clients from outside get in; `null` where they do not.
+    /// The ingress server for external clients, or `null` if there is none.
     pub outside: Option<Outside>,
     /// What a person should know of this node though nothing is wrong and nothing is to be waited for: no part of
     /// `status`.
@@ -345,7 +345,7 @@ pub struct Check {
     /// Of `peers:reachable` alone: each peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peers: Option<Vec<PeerReport>>,
-    /// Of `nats:jetstream` alone: members that the leader has lost sight of.
+    /// Members that the meta leader reports as not current. Only set for `nats:jetstream`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_current: Vec<String>,
 }

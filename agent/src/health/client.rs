@@ -34,7 +34,7 @@ pub struct Identity {
     pub node_id: String,
     /// Its instance.
     pub instance: String,
-    /// Random id of the agent process. It tells a cloned machine from the original.
+    /// Random id of the agent process. It distinguishes a cloned machine from the original.
     pub process: String,
     /// Source address of the request, as the agent saw it.
     pub caller: IpAddr,

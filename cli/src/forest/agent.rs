@@ -116,8 +116,8 @@ pub async fn run(
 }
 
 /// Returns whether the JSON result of `leave` confirms that the node has moved or given up all its data.
-pub fn emptied(told: &Value) -> bool {
-    told["emptied"] == true
+pub fn emptied(result: &Value) -> bool {
+    result["emptied"] == true
 }
 
 /// The streams that a `leave` has destroyed, or that nobody leads after a `forget`, by their JSON.

@@ -6,8 +6,8 @@
 //!          └─────────── fall_back ─────────┴──► founder and witness, as in a small forest
 //! ```
 //!
-//! Each step is taken under the lease: there is one second vote at a time, and so one group. The partner's turn is one that
-//! nobody may go beside.
+//! Each step is taken under the lease: there is one second vote at a time, and so one group. The partner's join slot is
+//! exclusive.
 
 use serde_json::{Map, Value};
 

@@ -50,7 +50,7 @@ fn analyzed(guest: &Guest) -> anyhow::Result<()> {
 }
 
 /// The agent may not mount, and its servers may nothing at all.
-pub(super) fn confined(guest: &Guest) -> anyhow::Result<()> {
+fn confined(guest: &Guest) -> anyhow::Result<()> {
     let servers = guest.sh(
         "for pid in $(pgrep -x nats-server); do \
          echo $(awk '/^(Uid|CapEff|CapPrm|NoNewPrivs):/ { print $2 }' /proc/$pid/status) $(stat -c %U /proc/$pid); done",
@@ -70,7 +70,7 @@ pub(super) fn confined(guest: &Guest) -> anyhow::Result<()> {
 }
 
 /// The share is there for everybody on the machine, and nothing on it is a program.
-pub(super) fn shared(guest: &Guest) -> anyhow::Result<()> {
+fn shared(guest: &Guest) -> anyhow::Result<()> {
     let mount = guest.sh("grep ' /mnt/forest cifs ' /proc/1/mounts")?;
     saw("the share as the host sees it", &mount);
     for option in ["nosuid", "nodev", "noexec", "nosymfollow"] {

@@ -2,6 +2,7 @@
 
 pub use forest_core::error::{chain, innermost};
 use forest_core::reason::Reason;
+use forest_core::version::UnsupportedVersion;
 
 /// What helps who lacks the right to do what was asked.
 pub const SUDO: &str = "run with sudo";
@@ -52,5 +53,11 @@ impl Fault {
 
     pub fn remedy(&self) -> &str {
         self.advice.as_deref().unwrap_or(self.reason.remedy())
+    }
+}
+
+impl From<UnsupportedVersion> for Fault {
+    fn from(error: UnsupportedVersion) -> Self {
+        Self::new(Reason::EngineUnsupported, error.to_string())
     }
 }

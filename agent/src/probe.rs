@@ -87,7 +87,7 @@ pub async fn run(
         let peers = targets.into_iter().zip(knocks);
         let own = stranger::own_entry(&settings, &known);
         let own = own.as_ref();
-        let peers = join_all(peers.map(|(peer, knock)| judge(&monitor, peer, knock, routes, own)));
+        let peers = join_all(peers.map(|(peer, knock)| judge(peer, knock, routes, own)));
         let holdings = holdings.look(&monitor, target.monitor, pid, engine.as_ref());
         let witness = witness(&settings, &known, engine.as_ref(), &view);
         let (peers, witness, jetstream) = tokio::join!(peers, witness, holdings);
@@ -184,14 +184,14 @@ async fn knock(at: SocketAddr, deadline: Duration) -> Result<(), String> {
 }
 
 async fn judge(
-    monitor: &Monitor,
     target: Node,
     knock: Result<(), String>,
     routes: Option<&Routez>,
     own: Option<&Entry>,
 ) -> Peer {
     let (tcp, error) = (knock.is_ok(), knock.err());
-    let stands = if tcp { route_to(monitor, &target, routes).await } else { None };
+    let routes = routes.filter(|_| tcp).map_or(&[][..], |routez| &routez.routes);
+    let stands = routes.iter().find(|route| route.remote_name == target.id.as_str());
     let (route, rtt) = (stands.is_some(), stands.and_then(Route::round_trip));
     // Nobody's firewall stands within a machine, and one that drops says nothing.
     let silent = error.as_ref().is_some_and(|error| !error.contains("refused"));
@@ -207,16 +207,4 @@ async fn judge(
         error => error,
     };
     Peer { node: target.id.into(), address: target.address.to_string(), tcp, route, rtt, error, sees }
-}
-
-/// The route to this peer, if one stands. By name where the server tells names (2.10 and later), else by the server id
-/// that the peer's own monitoring port tells.
-async fn route_to<'a>(monitor: &Monitor, target: &Node, routes: Option<&'a Routez>) -> Option<&'a Route> {
-    let routes = &routes?.routes;
-    let named = routes.iter().find(|route| route.remote_name == target.id.as_str());
-    if named.is_some() || routes.iter().all(|route| !route.remote_name.is_empty()) {
-        return named;
-    }
-    let id = monitor.varz(target.monitor()).await.ok()?.server_id;
-    routes.iter().find(|route| route.remote_id == id)
 }

@@ -52,9 +52,6 @@ pub mod jetstream {
     pub mod sys {
         pub use crate::jetstream::sys::step_down_for;
     }
-    pub mod version {
-        pub use crate::jetstream::version::is_before_2_10;
-    }
 }
 pub mod nimsforest {
     pub mod claim {

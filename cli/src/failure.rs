@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use forest_core::reason::Reason;
+use forest_core::version::UnsupportedVersion;
 use forest_core::yaml::ConfigError;
 use serde_json::{Value, json};
 
@@ -36,6 +37,13 @@ pub struct Failure {
     pub reason: Reason,
     /// A sentence for a person, what to do included; never a secret.
     pub message: String,
+}
+
+impl From<UnsupportedVersion> for Failure {
+    fn from(error: UnsupportedVersion) -> Self {
+        let reason = Reason::EngineUnsupported;
+        Self::new(reason, format!("{error}; {}", reason.remedy()))
+    }
 }
 
 impl Failure {

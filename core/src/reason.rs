@@ -151,8 +151,8 @@ reasons! {
     EngineNotExecutable = "engine_not_executable", "chmod +x the file, and check that it is for this machine";
     /// The engine's executable is older than the newest server that wrote its store, whose messages it may lose.
     EngineDowngrade = "engine_downgrade", "put a server in place that is at least as new as the one that wrote the store; the agent goes on by itself then";
-    /// Engine and witness, which are to found a group, are too far apart in age: it would never have a leader.
-    EngineVersionsApart = "engine_versions_apart", "let both run one version: set witness.binary, or put another server at engine.binary";
+    /// The binary is, or embeds, a nats-server older than the minimum supported version.
+    EngineUnsupported = "engine_unsupported", "download a current nats-server from https://github.com/nats-io/nats-server/releases, or use a NimsForest that embeds one";
     /// The engine's download failed.
     DownloadFailed = "download_failed", "check engine.download.url, and that this machine reaches it";
     /// What was downloaded has another sha256.
@@ -217,7 +217,7 @@ reasons! {
     /// The second server that gives a small forest its quorum does not run.
     WitnessDown = "witness_down", "look at the witness's last lines in state_dir/log/witness.log";
     /// There is no nats-server to be the witness.
-    NoWitness = "no_witness", "get a nats-server of 2.10 or newer (https://github.com/nats-io/nats-server/releases), or set witness.binary";
+    NoWitness = "no_witness", "get a current nats-server (https://github.com/nats-io/nats-server/releases), or set witness.binary";
     /// The node leaves the forest for good, or waits for its turn to.
     Leaving = "leaving", "wait: the agent is at it, also while nobody waits for it";
     /// The node cannot leave: those who stay would have no quorum.

@@ -1,10 +1,36 @@
-//! Versions of the NATS server: which may follow which on one store, and which found a group together. Pure; the tables
-//! are what was measured with 2.9.10, 2.10.26, 2.11.11, 2.12.8, 2.14.6 and 2.15.1.
+//! nats-server versions: the minimum supported version, and which version may open a store that another one wrote.
+//!
+//! The API levels were measured with 2.12.8, 2.14.6 and 2.15.1.
 
 use std::fmt;
+use std::io::{self, BufRead};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+/// The oldest nats-server that a forest may run, as its engine, its witness or inside NimsForest.
+///
+/// Upstream maintains only the latest two minor versions, and 2.9 loses acknowledged messages.
+pub const MIN_SUPPORTED: Version = Version::new(2, 12, 0);
+
+/// The Go module path of nats-server. In a binary's build information, a tab and the version follow it.
+const GO_MODULE: &[u8] = b"github.com/nats-io/nats-server/v2";
+/// The version that Go records for a module without a release tag, such as one behind a `replace` directive.
+const GO_PLACEHOLDER: Version = Version::new(2, 0, 0);
+
+/// A binary is, or embeds, a nats-server older than [`MIN_SUPPORTED`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{binary} contains {}, but {} or newer is required",
+    .version.map_or_else(|| "an old nats-server".to_owned(), |version| format!("nats-server {version}")),
+    MIN_SUPPORTED.minor()
+)]
+pub struct UnsupportedVersion {
+    /// The path or URL of the binary.
+    pub binary: String,
+    /// The nats-server version, or `None` if the binary is known to be too old but does not record its version.
+    pub version: Option<Version>,
+}
 
 /// A version; what stands after its three numbers is of no account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,7 +52,7 @@ impl FromStr for Version {
     fn from_str(text: &str) -> Result<Self, NoVersion> {
         let wrong = || NoVersion(text.chars().take(40).collect());
         let numbers = text.strip_prefix('v').unwrap_or(text);
-        // 2.15.0-RC.1, 2.9.10+ds
+        // 2.15.0-RC.1, 2.15.1+ds
         let numbers = numbers.split(['-', '+', ' ']).next().unwrap_or_default();
         let parts: Result<Vec<u32>, _> = numbers.split('.').map(str::parse).collect();
         match parts.as_deref() {
@@ -63,8 +89,6 @@ pub enum Succession {
     Upward,
     /// It is older, and reads all but streams and consumers that need more than this level of the API.
     Downward(u32),
-    /// It is older, and destroys messages without a word: never.
-    Destroys,
 }
 
 /// Since when servers offer which level of JetStream's API, as measured.
@@ -72,13 +96,8 @@ const LEVELS: [(Version, u32); 4] = [
     (Version::new(2, 15, 1), 5),
     (Version::new(2, 14, 6), 4),
     (Version::new(2, 12, 8), 3),
-    (Version::new(2, 11, 11), 1),
+    (Version::new(2, 12, 0), 2),
 ];
-
-/// From here on blocks may be compressed, and the index is another.
-const BLOCKS: Version = Version::new(2, 10, 0);
-/// From here on a new group with a server from before [`BLOCKS`] never elects a leader.
-const GROUPS: Version = Version::new(2, 12, 0);
 
 impl Version {
     /// This version.
@@ -92,6 +111,35 @@ impl Version {
     pub fn printed(output: &str) -> Option<Self> {
         let (_, version) = output.lines().next()?.split_once("nats-server: ")?;
         version.trim().parse().ok()
+    }
+
+    /// Reads the nats-server version from the Go build information of a binary, without executing it.
+    ///
+    /// Returns `None` if the binary records no version. Builds from a source archive record `(devel)`.
+    ///
+    /// # Errors
+    /// Returns the error of the reader.
+    pub fn from_go_build_info(binary: impl BufRead) -> io::Result<Option<Self>> {
+        let mut follows_module = false;
+        for field in binary.split(b'\t') {
+            let field = field?;
+            if follows_module && let Ok(version) = String::from_utf8_lossy(&field).parse::<Self>() {
+                return Ok((version != GO_PLACEHOLDER).then_some(version));
+            }
+            follows_module = field.ends_with(GO_MODULE);
+        }
+        Ok(None)
+    }
+
+    /// Checks this version against [`MIN_SUPPORTED`]. `binary` is the path or URL that the error names.
+    ///
+    /// # Errors
+    /// Returns [`UnsupportedVersion`] if this version is older.
+    pub fn require_supported(self, binary: impl fmt::Display) -> Result<(), UnsupportedVersion> {
+        if self >= MIN_SUPPORTED {
+            return Ok(());
+        }
+        Err(UnsupportedVersion { binary: binary.to_string(), version: Some(self) })
     }
 
     /// Do they differ in no more than their patch?
@@ -115,18 +163,7 @@ impl Version {
     /// What becomes of a store, of whose writers this is the newest, where `next` serves it.
     #[must_use]
     pub fn followed_by(self, next: Self) -> Succession {
-        match next {
-            _ if next >= self => Succession::Upward,
-            _ if next < BLOCKS && self >= BLOCKS => Succession::Destroys,
-            _ => Succession::Downward(next.level()),
-        }
-    }
-
-    /// Would a new group of these two never have a leader? One that exists may be upgraded node by node.
-    #[must_use]
-    pub fn is_apart_from(self, other: Self) -> bool {
-        let (older, newer) = (self.min(other), self.max(other));
-        older < BLOCKS && newer >= GROUPS
+        if next >= self { Succession::Upward } else { Succession::Downward(next.level()) }
     }
 }
 
@@ -157,26 +194,33 @@ mod tests {
     #[test]
     fn who_may_follow_whom() {
         let follows = |writer: &str, next: &str| version(writer).followed_by(version(next));
-        for (writer, next) in [("2.9.10", "2.9.10"), ("2.9.10", "2.15.1"), ("2.15.0", "2.15.1")] {
+        for (writer, next) in [("2.12.8", "2.12.8"), ("2.12.8", "2.15.1"), ("2.15.0", "2.15.1")] {
             assert_eq!(follows(writer, next), Succession::Upward);
         }
-        for (writer, next, level) in [
-            ("2.15.1", "2.14.6", 4),
-            ("2.15.1", "2.12.8", 3),
-            ("2.12.8", "2.11.11", 1),
-            ("2.11.0", "2.10.26", 0),
-        ] {
-            assert_eq!(follows(writer, next), Succession::Downward(level), "{writer} {next}");
-        }
-        for writer in ["2.10.0", "2.12.8", "2.15.1"] {
-            assert_eq!(follows(writer, "2.9.10"), Succession::Destroys, "{writer}");
+        for (next, level) in [("2.14.6", 4), ("2.12.8", 3), ("2.12.0", 2)] {
+            assert_eq!(follows("2.15.1", next), Succession::Downward(level), "{next}");
         }
     }
 
     #[test]
-    fn who_founds_a_group_together() {
-        let apart = |one: &str, other: &str| version(one).is_apart_from(version(other));
-        assert!(apart("2.9.10", "2.12.3") && apart("2.15.1", "2.9.10"));
-        assert!(!apart("2.9.10", "2.10.26") && !apart("2.10.26", "2.15.1") && !apart("2.9.10", "2.9.25"));
+    fn versions_below_the_minimum_are_refused() {
+        assert_eq!(version("2.12.0").require_supported("/bin/server"), Ok(()));
+        assert_eq!(version("3.0.0").require_supported("/bin/server"), Ok(()));
+        let error = version("2.11.11").require_supported("/bin/server").unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "/bin/server contains nats-server 2.11.11, but 2.12 or newer is required"
+        );
+    }
+
+    #[test]
+    fn go_build_info_yields_only_release_versions() {
+        let read = |recorded: &str| {
+            let binary = format!("\0dep\tgithub.com/nats-io/nats-server/v2\t{recorded}\th1:AB=\n");
+            Version::from_go_build_info(binary.as_bytes()).unwrap()
+        };
+        assert_eq!(read("v2.12.3"), Some(version("2.12.3")));
+        assert_eq!(read("(devel)"), None);
+        assert_eq!(read("v2.0.0-00010101000000-000000000000"), None);
     }
 }

@@ -1,7 +1,7 @@
 //! The order in which two servers start that are to elect their first leader: the second once the first takes routes.
 //!
 //! One that dials too early tries again only a second later; by then both have called for a vote, and the next one comes
-//! 4 to 9 s after that (measured on 2.9.10 and 2.15.1).
+//! 4 to 9 s after that (measured on 2.15.1).
 
 use std::net::SocketAddr;
 use std::time::Duration;

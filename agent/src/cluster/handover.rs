@@ -1,5 +1,6 @@
-//! Who leads the meta group while servers are upgraded one by one. A leader before 2.12 answers success to whoever makes
-//! a stream with settings that it does not know, and leaves them out: so a newer server leads as soon as there is one.
+//! Transfers meta leadership to an upgraded server during a rolling upgrade.
+//!
+//! An older leader does not know the stream settings of the newer version and cannot restore its snapshots.
 
 use std::time::Duration;
 
@@ -18,8 +19,6 @@ const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 /// So long a server that has just been started may take to have all that the leader has.
 const LIMIT: Duration = Duration::from_secs(20);
-/// Leaders from here on let the one follow that they are asked for; older ones anybody, after seconds of voting.
-const CHOOSES: Version = Version::new(2, 11, 0);
 
 /// Who leads the group of a server that has just been upgraded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,8 +27,6 @@ pub enum Lead {
     New,
     /// The same, in place of this older one.
     TakenFrom(String),
-    /// This older one, until more nodes are upgraded: as old a one might follow it.
-    Older(String),
 }
 
 /// Lets the server of this node lead the group where an older one does.
@@ -55,15 +52,6 @@ pub async fn take_over_from_older(
             if group.leader == me || leader >= mine {
                 return Ok(older.map_or(Lead::New, Lead::TakenFrom));
             }
-            let mut others = Vec::new();
-            for member in
-                group.members.iter().filter(|member| member.name != me && member.name != group.leader)
-            {
-                others.push(version(&api, &member.name).await?);
-            }
-            if !is_worth_a_vote(mine, leader, &others) {
-                return Ok(Lead::Older(group.leader));
-            }
             if group.has_current(me) {
                 sys::step_down_for(&api, &node_tag(me), ORDER).await?;
                 older = Some(group.leader);
@@ -75,26 +63,6 @@ pub async fn take_over_from_older(
     Err(Unanswered { what: "the meta leader".to_owned(), why })
 }
 
-/// Will a newer one follow, where the `leader` lets go? Each vote keeps everybody's JetStream waiting.
-fn is_worth_a_vote(mine: Option<Version>, leader: Option<Version>, others: &[Option<Version>]) -> bool {
-    leader >= Some(CHOOSES) || others.iter().all(|other| *other >= mine)
-}
-
 async fn version(api: &Api, name: &str) -> Result<Option<Version>, Unanswered> {
     Ok(sys::told(api, name, ORDER).await?.ver.parse().ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_leader_that_chooses_by_chance_is_left_alone_until_any_choice_is_a_good_one() {
-        let version = |text: &str| text.parse().ok();
-        let (new, old) = (version("2.15.1"), version("2.9.10"));
-        // One of three is upgraded, then two of them.
-        assert!(!is_worth_a_vote(new, old, &[old]));
-        assert!(is_worth_a_vote(new, old, &[new]));
-        assert!(is_worth_a_vote(new, version("2.12.8"), &[version("2.12.8")]), "it lets the new one follow");
-    }
 }

@@ -3,9 +3,9 @@
 //! The rules, each of which keeps a group from being split or left without a quorum:
 //! - a server on an empty store starts only where its node has founded the forest and says so itself, or where a
 //!   member reports a meta leader, and then in its turn, under the lease: two empty servers may make a group of their
-//!   own, and nats-server 2.9 does so even beside a leader (measured: two leaders at once);
+//!   own;
 //! - several join at once, for each expects more than twice as many voters as there are of them: empty servers never
-//!   elect one that has not half of what it expects (measured on both versions: three that expect seven);
+//!   elect one that has not half of what it expects (measured: three that expect seven);
 //! - the servers that make the group list nobody else: a server on an empty store expects as many voters as it
 //!   lists, and founder and witness are two, however many nodes wait for them;
 //! - where three or more are planted together, one of them is the founder's partner in the witness's place, in a turn that
@@ -368,7 +368,7 @@ fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Witness
     }
 }
 
-/// A witness of before that is still counted: servers of 2.9 may bring one back after a restart of all.
+/// Returns a previous witness that the meta group still counts as a voter.
 fn ghost(inputs: &Inputs<'_>, record: &Record) -> Option<String> {
     let group = inputs.group.filter(|group| inputs.fresh && group.leader == inputs.me)?;
     let recorded = |name: &str| record.witness.as_ref().is_some_and(|duty| duty.name == name);

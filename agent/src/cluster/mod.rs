@@ -18,7 +18,6 @@
 //! [`companion`] carries orders where no server of ours runs; [`front`] takes clients from outside. A store is never
 //! deleted here but the witness's own.
 
-pub mod apart;
 pub mod companion;
 pub mod door;
 pub mod first_vote;

@@ -1,7 +1,6 @@
 //! What the servers tell of the cluster: whether a member reports a meta leader, and the meta group itself. Asks,
 //! and changes nothing.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::registry::Node;
@@ -11,7 +10,6 @@ use crate::jetstream::client::Link;
 use crate::jetstream::monitor::{Jsz, Monitor};
 use crate::jetstream::strays::{self, Stray};
 use crate::jetstream::sys::{self, Group};
-use crate::jetstream::version::is_before_2_10;
 use crate::node::{EngineObservation, Limits, SysAt, View};
 
 /// Looks. `engine` is what was just seen of the own one, `pid` its process then.
@@ -50,7 +48,6 @@ pub async fn look(
         version: varz.and_then(|varz| varz.version.parse().ok()),
         loaded,
         cluster: cluster.unwrap_or_default(),
-        unheard: ours.map_or_else(BTreeSet::new, |(seen, _)| unheard(seen)),
         own_leader,
         limits,
         size,
@@ -58,14 +55,6 @@ pub async fn look(
         group,
         strays,
     }
-}
-
-fn unheard(seen: &EngineObservation) -> BTreeSet<u64> {
-    let (Ok(varz), Ok(routez)) = (&seen.varz, &seen.routez) else { return BTreeSet::new() };
-    if !is_before_2_10(&varz.version) {
-        return BTreeSet::new();
-    }
-    routez.routes.iter().map(|route| route.rid).collect()
 }
 
 fn leader(jsz: &Jsz) -> Option<String> {

@@ -128,7 +128,7 @@ async fn look(settings: &Arc<Settings>, common: &Common, environment: &Environme
     ];
     for (name, step) in steps::to_look_at(settings, environment.means(kept, &versions)) {
         let line = match (name, &running) {
-            (StepName::Engine, running) => engine(settings, running.as_ref(), &lines).await,
+            (StepName::Engine, running) => engine(settings, environment, running.as_ref(), &lines).await,
             (StepName::Leave | StepName::TakeOver | StepName::Witness, Some(_)) => {
                 Line::new(name.as_str(), Ok(Look::Stands("the running agent sees to it".to_owned())))
             }
@@ -191,11 +191,24 @@ fn fails(name: StepName, detail: &str) -> Line {
 }
 
 /// The engine: as the running agent sees it, or whether its configuration would be taken.
-async fn engine(settings: &Settings, running: Option<&HealthReport>, lines: &[Line]) -> Line {
+async fn engine(
+    settings: &Settings,
+    environment: &Environment,
+    running: Option<&HealthReport>,
+    lines: &[Line],
+) -> Line {
     let name = StepName::Engine;
     let written = Written::by_engine(settings, &Versions::default());
+    if let Err(fault) = preflight::supported_binaries(settings, environment.path())
+        && fault.reason == Reason::EngineUnsupported
+    {
+        return Line::new(name.as_str(), Err(fault));
+    }
+    // An old binary that a pending download will replace is not a failure.
+    let is_final = outlook(StepName::Binaries, lines) == Outlook::Ok;
     if let Err(fault) = written.admits(&settings.engine.binary)
-        && fault.reason == Reason::EngineDowngrade
+        && (fault.reason == Reason::EngineDowngrade
+            || (fault.reason == Reason::EngineUnsupported && is_final))
     {
         return Line::new(name.as_str(), Err(fault));
     }

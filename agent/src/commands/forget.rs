@@ -264,8 +264,8 @@ impl Forget<'_> {
         missing
     }
 
-    /// `true`: some stream wants more still, or has no leader. Nothing is asked for one without a leader: an old server
-    /// would begin it anew, empty (measured on 2.9).
+    /// `true`: some stream wants more still, or has no leader. Nothing is asked for one without a leader: the server
+    /// could recreate it empty.
     async fn lower(&self, count: usize, lowered: &mut BTreeSet<String>) -> Result<bool, Unanswered> {
         let api = Api::connect(self.settings.listen.client, ASK).await?;
         let listed = api.list().await?;

@@ -12,7 +12,7 @@ use serde_json::json;
 
 pub(super) use self::ground::{HOMES, USER_PATH};
 use super::output::{print, print_json};
-use super::{CommandResult, Environment, Failure};
+use super::{CommandResult, Environment, Failure, preflight};
 use crate::cli::Common;
 use crate::settings::Settings;
 
@@ -22,6 +22,7 @@ pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const SYSTEMD_RUNS: &str = "/run/systemd/system";
 
 pub(super) fn run(settings: &Settings, common: &Common, environment: &Environment) -> CommandResult {
+    preflight::supported_binaries(settings, environment.path())?;
     if !Path::new(SYSTEMD_RUNS).is_dir() {
         let message = "this machine is not run by systemd (no /run/systemd/system), so there is no unit to install; \
                        run `forest-agent run` under the supervisor that you have";

@@ -2,14 +2,17 @@
 //! Looks, and touches nothing.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 
 use forest_core::reason::Reason;
 
+use crate::cluster::witness;
 use crate::engine::ports::{Holder, holder};
+use crate::engine::program::Versions;
 use crate::fault::{Fault, chain};
 use crate::files;
-use crate::settings::Settings;
+use crate::settings::{EngineKind, Settings};
 use crate::state::format;
 use crate::steps::{Look, can_make};
 
@@ -21,6 +24,27 @@ pub(super) fn own_dirs(settings: &Settings) -> Result<Look, Fault> {
     }
     format::check(&settings.state_dir)?;
     Ok(Look::Stands(settings.state_dir.display().to_string()))
+}
+
+/// Checks the versions of the engine, the witness and NimsForest's standby server. `path` is the value of PATH.
+///
+/// A binary that is missing or has a download configured is skipped. The agent checks it before it starts it.
+///
+/// # Errors
+/// `engine_unsupported` if a binary is too old, and `engine_not_executable` if it does not answer `--version`.
+pub(super) fn supported_binaries(settings: &Settings, path: Option<&OsStr>) -> Result<(), Fault> {
+    let versions = Versions::default();
+    let engine = &settings.engine;
+    if engine.download.is_none() {
+        versions.supported(&engine.binary, engine.kind)?;
+    }
+    let standby = (engine.kind == EngineKind::Nimsforest).then(|| witness::stand_in(settings, path));
+    for server in std::iter::once(witness::program(settings, path)).chain(standby).flatten() {
+        if server.download.is_none() && server.path != engine.binary {
+            versions.supported(&server.path, EngineKind::NatsServer)?;
+        }
+    }
+    Ok(())
 }
 
 /// Are the ports of `listen` free, or held by children that an earlier agent left?

@@ -155,11 +155,6 @@ async fn lead(settings: &Settings) {
     match handover::take_over_from_older(settings, secrets.as_ref()).await {
         Ok(Lead::New) => {}
         Ok(Lead::TakenFrom(older)) => explain(&format!("{older}, which is older, leads the group no more")),
-        Ok(Lead::Older(older)) => {
-            explain(&format!(
-                "{older}, which is older, leads the group until more of its nodes are upgraded"
-            ));
-        }
         Err(err) => explain(&format!("an older server may lead the group still: {err}")),
     }
 }

@@ -152,8 +152,12 @@ async fn serve(
             "witness",
             ChildLimits::default(),
         ),
-        companion: children.supervise("companion", ChildLimits::default()),
-        front: children.supervise("front", ChildLimits::default()),
+        companion: children.supervise_behind(
+            Some(versions.supported_gate()),
+            "companion",
+            ChildLimits::default(),
+        ),
+        front: children.supervise_behind(Some(versions.supported_gate()), "front", ChildLimits::default()),
     };
     let kept = Kept::new(&settings);
     let (ruler, rulings) = watch::channel(Told::default());

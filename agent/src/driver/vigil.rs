@@ -2,10 +2,8 @@
 //!
 //! - It is silent: neither its monitoring nor its client port says anything, again and again.
 //! - Its store stays dead after the disk was full or failed, which no server of any version mends by itself (measured):
-//!   2.14 and later take nothing into such a stream, or switch JetStream off, 2.9 hangs without a line.
-//! - It is deaf to the leader that it follows: seen of a 2.9.10 from its start on. Reloading it, which helps as a rule, did
-//!   not.
-//! - It has dropped a subscription of another server, as 2.9.10 may while it reloads.
+//!   2.14 and later take nothing into such a stream, or switch JetStream off.
+//! - Its JetStream API cannot reach the meta leader that it follows, and reloading it did not help.
 //!
 //! Nothing is said of one that is slow: while a server starts or reads a large store its monitoring port answers, and
 //! JetStream counts as gone only where it was there. Nor does a machine that slept, or this agent, make anybody silent:
@@ -93,8 +91,6 @@ struct Patient {
     was_full: bool,
     /// When a line of its own first said that a write failed.
     complained: Option<Instant>,
-    /// Since when its log says that it has dropped a subscription.
-    dropped: Option<Instant>,
 }
 
 /// The watch over one child.
@@ -167,13 +163,6 @@ impl Vigil {
         }
     }
 
-    /// Does the log of the last run say that a subscription was dropped? For a moment that run is still the one before.
-    pub(super) fn has_dropped(&mut self, has: bool, now: Instant) {
-        if let Some(patient) = &mut self.patient {
-            patient.dropped = has.then(|| patient.dropped.unwrap_or(now));
-        }
-    }
-
     /// Its writes fail, and its log has no room for the line that would say so.
     pub(super) fn fails_unheard(&mut self, now: Instant) {
         if let Some(patient) = &mut self.patient {
@@ -240,9 +229,6 @@ impl Vigil {
         let deaf = if is_young { DEAF_WHEN_YOUNG } else { DEAF };
         if !self.limit.is_zero() && self.renewals < RENEWALS && patient.leader.lasts(deaf) {
             return Some(Illness::Deaf);
-        }
-        if !self.limit.is_zero() && self.renewals < RENEWALS && is_calm(patient.dropped) {
-            return Some(Illness::Unsubscribed);
         }
         let helps = self.renewals < RENEWALS || patient.was_full;
         (helps && is_calm(patient.complained)).then_some(Illness::StoreFailed)

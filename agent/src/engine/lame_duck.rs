@@ -1,7 +1,7 @@
 //! A nats-server's lame duck, cut short: it hands on what it leads, and then ends at once.
 //!
 //! By itself it would let its clients go one a second, for half a minute. All that time the streams that only it has are
-//! away: from 2.10 on JetStream ends as soon as its leaders are handed on (measured: 2.12.8, 2.15.1; 2.9.10 keeps it up).
+//! away: JetStream ends as soon as its leaders are handed on (measured: 2.12.8, 2.15.1).
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,14 +14,14 @@ use crate::engine::said::Since;
 /// A large store takes its time to be closed; then the server may be ended.
 const PATIENCE: Duration = Duration::from_secs(45);
 const PAUSE: Duration = Duration::from_millis(50);
-/// A server that still starts takes the signal and forgets it (measured on 2.9.10 and 2.15.1), so it is told again.
+/// A server that still starts takes the signal and forgets it (measured on 2.15.1), so it is told again.
 const AGAIN: Duration = Duration::from_millis(500);
 /// By this it shows that it heard.
 const SHOWS: &str = "Entering lame duck mode";
 /// A second later, where it led something, it closes its store, and says both.
 const CLOSES: &str = "Initiating JetStream Shutdown";
 const CLOSED: &str = "JetStream Shutdown\n";
-/// One that says nothing of that by now keeps the store open until its last client is gone.
+/// Maximum wait for those lines. They never appear if JetStream is disabled or the log is on a full disk.
 const HANDED_ON: Duration = Duration::from_millis(1500);
 
 /// Signals the server `pid`, whose log is `log`, until it shows that it heard, ends it once it leads nothing any more, and

@@ -93,17 +93,17 @@ impl Inside {
     ///
     /// # Errors
     /// `nimsforest_no_server`, naming both versions; `engine_not_executable` where it does not answer.
+    /// `engine_unsupported` if NimsForest embeds a server that is too old.
     pub fn admits(&self, program: &Path) -> Result<(), Fault> {
         self.admits_beside(None, program)
     }
 
     /// The same where a running one has `told` its version just now, which counts where nothing else tells.
     pub fn admits_beside(&self, told: Option<Version>, program: &Path) -> Result<(), Fault> {
-        let (Some(inside), Some(server)) =
-            (self.version().or(told), self.versions.of(program, EngineKind::NatsServer)?)
-        else {
-            return Ok(());
-        };
+        let server = self.versions.of(program, EngineKind::NatsServer)?;
+        let Some(inside) = self.version().or(told) else { return Ok(()) };
+        inside.require_supported(self.binary.display())?;
+        let Some(server) = server else { return Ok(()) };
         if inside.is_of_minor(server) {
             return Ok(());
         }
@@ -168,6 +168,9 @@ mod tests {
         fs::rename(at("next"), at("forest")).unwrap();
         assert_eq!(inside.admits(&other), Ok(()));
         assert!(inside.admits(&same).is_err());
+        fs::write(at("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.11.4\t").unwrap();
+        fs::rename(at("next"), at("forest")).unwrap();
+        assert_eq!(inside.admits(&same).unwrap_err().reason, Reason::EngineUnsupported);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,6 +13,7 @@ use forest_core::reason::Reason;
 use forest_core::version::Version;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::child::Gate;
 use crate::engine::binary::Identity;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
@@ -22,8 +23,6 @@ use crate::signals::unblocked;
 const ANSWER: Duration = Duration::from_secs(5);
 /// No first line with a version in it is longer.
 const LINE: u64 = 200;
-/// How a Go program lists the modules in it: name and version, between tabs.
-const MODULE: &[u8] = b"github.com/nats-io/nats-server/v2";
 
 /// Versions of programs; one whose file has not changed is not asked again. A clone knows the same.
 #[derive(Debug, Clone, Default)]
@@ -55,6 +54,24 @@ impl Versions {
             known.insert(program.to_owned(), (identity, version));
         }
         Ok(version)
+    }
+
+    /// Returns the version of `program` like [`Self::of`], and checks that it is supported. An unknown version passes.
+    ///
+    /// # Errors
+    /// `engine_unsupported` if the version is too old, and the errors of [`Self::of`].
+    pub fn supported(&self, program: &Path, kind: EngineKind) -> Result<Option<Version>, Fault> {
+        let version = self.of(program, kind)?;
+        if let Some(version) = version {
+            version.require_supported(program.display())?;
+        }
+        Ok(version)
+    }
+
+    /// Returns a pre-start hook that refuses an unsupported nats-server. It is for servers that have no store.
+    pub fn supported_gate(&self) -> Gate {
+        let versions = self.clone();
+        Gate::new(move |command| versions.supported(&command.program, EngineKind::NatsServer).map(drop))
     }
 }
 
@@ -115,15 +132,7 @@ fn end(child: &mut Child) {
 }
 
 fn built_in(program: &Path) -> io::Result<Option<Version>> {
-    let mut named = false;
-    for piece in BufReader::new(File::open(program)?).split(b'\t') {
-        let piece = piece?;
-        if named && let Some(version) = std::str::from_utf8(&piece).ok().and_then(|text| text.parse().ok()) {
-            return Ok(Some(version));
-        }
-        named = piece.ends_with(MODULE);
-    }
-    Ok(None)
+    Version::from_go_build_info(BufReader::new(File::open(program)?))
 }
 
 #[cfg(test)]
@@ -147,8 +156,8 @@ mod tests {
         let nats = EngineKind::NatsServer;
         assert_eq!(told("#!/bin/sh\necho 'nats-server: v2.12.8'", nats).as_deref(), Some("2.12.8"));
         assert_eq!(
-            told("#!/bin/sh\necho 'nats-server: v2.9.10'; sleep 100", nats).as_deref(),
-            Some("2.9.10")
+            told("#!/bin/sh\necho 'nats-server: v2.15.1'; sleep 100", nats).as_deref(),
+            Some("2.15.1")
         );
         assert_eq!(told("#!/bin/sh\nexit 1", nats), None);
         assert_eq!(told("no program", nats), None);

@@ -2,16 +2,13 @@
 //!
 //! A server that reads its configuration anew closes the routes that it knows by a URL, password and all, which is in
 //! its list no more; what is on its way over them is lost, and for some milliseconds nobody is found behind them
-//! (measured on 2.15.1: 13 of 32,070 and 32 of 58,290 publishes). nats-server before 2.10 comes to know a route by the URL that it
-//! dialed last, later ones go on with the one by which it came to be (measured with 2.9.10 and 2.15.1). So a running
+//! (measured on 2.15.1: 13 of 32,070 and 32 of 58,290 publishes). A route stays known by the URL that first
+//! established it. So a running
 //! server keeps the URLs that it has for as long as the routes stand, and only its file, which its next start reads,
 //! lists the new ones alone. When a route is missing it reads that: it then replaces all of them, and dials anew.
 //!
 //! What a server has listed before it does not dial again. So that new credentials are new to it whenever old ones go
 //! from its list, they are marked while they are listed beside those.
-//!
-//! It is told as seldom as can be, once a rotation: of 120 times that 2.9.10 read a configuration in which nothing had
-//! changed, it lost acknowledgements on their way to its clients in two.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -138,22 +138,26 @@ impl Written {
     ///
     /// # Errors
     /// `engine_downgrade` where it is older than the newest that wrote there; `data_dir`, `engine_not_executable` where
-    /// nobody knows.
+    /// nobody knows. `engine_unsupported` if it is older than the minimum supported version.
     pub fn admits(&self, program: &Path) -> Result<Option<Version>, Fault> {
+        let next = self.versions.supported(program, self.kind);
         let Some(writer) = self.writer()? else {
-            return Ok(self.versions.of(program, self.kind).unwrap_or_default());
+            // An empty store is not at risk, so a binary that does not answer `--version` may start.
+            return match next {
+                Err(fault) if fault.reason == Reason::EngineNotExecutable => Ok(None),
+                next => next,
+            };
         };
-        let next = self.versions.of(program, self.kind)?;
+        let next = next?;
         next.map_or(Ok(()), |next| self.compare(writer, next, &program.display()))?;
         Ok(next)
     }
 
     /// The same of a program that is to be put in the engine's place, and is `called` so.
     pub fn would_admit(&self, program: &Path, called: &str) -> Result<(), Fault> {
-        let (Some(writer), Some(next)) = (self.writer()?, self.versions.of(program, self.kind)?) else {
-            return Ok(());
-        };
-        self.compare(writer, next, &called)
+        let Some(next) = self.versions.of(program, self.kind)? else { return Ok(()) };
+        next.require_supported(called)?;
+        self.writer()?.map_or(Ok(()), |writer| self.compare(writer, next, &called))
     }
 
     fn compare(&self, writer: Writer, next: Version, program: &dyn fmt::Display) -> Result<(), Fault> {
@@ -163,12 +167,9 @@ impl Written {
             return Ok(());
         }
         let dir = self.dir.display();
-        let loses = match newest.followed_by(next) {
-            Succession::Destroys => "would destroy messages in it without a word",
-            _ => "may not read all of it",
-        };
-        let message =
-            format!("{program} is {next}, and {newest} wrote the store in {dir}: the older one {loses}");
+        let message = format!(
+            "{program} is {next}, and {newest} wrote the store in {dir}: the older one may not read all of it"
+        );
         let advice =
             format!("put a server of {newest} or newer in its place; the agent goes on by itself then");
         Err(Fault::new(Reason::EngineDowngrade, message).advise(advice))
@@ -209,14 +210,12 @@ impl Written {
     /// `engine_downgrade` where it cannot, naming the streams; `data_dir`, `state_dir`, `engine_not_executable` where
     /// nobody knows, or it cannot be noted.
     pub fn accept(&self, program: &Path) -> Result<(), Fault> {
-        let Some(next) = self.versions.of(program, self.kind)? else { return Ok(()) };
+        let Some(next) = self.versions.supported(program, self.kind)? else { return Ok(()) };
         let witnesses = self.witnesses.iter().flat_map(|root| self.of_witnesses(root));
         for written in std::iter::once(self.clone()).chain(witnesses) {
             let Some(writer) = written.writer()? else { continue };
             let streams = match writer.newest.followed_by(next) {
                 Succession::Upward => continue,
-                // As it is refused without a word of a person's.
-                Succession::Destroys => return written.compare(writer, next, &program.display()),
                 Succession::Downward(level) => {
                     [written::above(&written.dir, level)?, written::untold(&written.dir)?].concat()
                 }
@@ -287,16 +286,31 @@ mod tests {
     #[test]
     fn an_older_server_is_refused_until_a_newer_one_is_back() {
         let bench = Bench::new();
-        let (old, new) = (bench.program("2.9.10"), bench.program("2.15.1"));
+        let (old, new) = (bench.program("2.12.8"), bench.program("2.15.1"));
         bench.written.begins(&new).unwrap();
         assert_eq!(bench.written.begins(&old), Ok(()), "there is nothing in the store yet");
         bench.stream();
         bench.written.begins(&new).unwrap();
         let fault = bench.written.begins(&old).unwrap_err();
         assert_eq!(fault.reason, Reason::EngineDowngrade);
-        assert!(fault.message.contains("2.9.10") && fault.message.contains("2.15.1"), "{fault}");
+        assert!(fault.message.contains("2.12.8") && fault.message.contains("2.15.1"), "{fault}");
         assert_eq!(bench.written.writer().unwrap().unwrap().newest, Version::new(2, 15, 1));
         assert_eq!(bench.written.begins(&new), Ok(()));
+    }
+
+    #[test]
+    fn unsupported_server_is_refused_even_on_an_empty_store() {
+        let bench = Bench::new();
+        let old = bench.program("2.11.11");
+        let results = [
+            bench.written.begins(&old),
+            bench.written.accept(&old),
+            bench.written.would_admit(&old, "a URL"),
+        ];
+        for result in results {
+            assert_eq!(result.unwrap_err().reason, Reason::EngineUnsupported);
+        }
+        assert_eq!(bench.written.note.read(), None);
     }
 
     #[test]
@@ -307,7 +321,7 @@ mod tests {
         let needs = |level: u32| {
             fs::write(&meta, format!(r#"{{"metadata":{{"_nats.req.level":"{level}"}}}}"#)).unwrap();
         };
-        let [ancient, old, new] = ["2.9.10", "2.12.8", "2.15.1"].map(|version| bench.program(version));
+        let [ancient, old, new] = ["2.12.0", "2.12.8", "2.15.1"].map(|version| bench.program(version));
         needs(4);
         bench.written.begins(&new).unwrap();
         let refused = bench.written.accept(&old).unwrap_err();

@@ -12,20 +12,18 @@ use crate::fault::Fault;
 
 /// Where a server notes which level of the API a stream or consumer needs.
 const LEVEL: &str = "/metadata/_nats.req.level";
-/// With this an index begins that is not encrypted; the number of its format follows (measured from 2.10.26 to 2.15.1).
+/// With this an index begins that is not encrypted; the number of its format follows (measured up to 2.15.1).
 const INDEX: u8 = 11;
 
-/// At least so new was one of the writers; `None`: nothing tells, as of a store of 2.9.
+/// Returns a lower bound for the newest version that wrote the store.
+///
+/// Returns `None` if nothing shows a writer of 2.12 or newer. Every supported server can read such a store.
 pub fn at_least(dir: &Path) -> Result<Option<Version>, Fault> {
-    let told = |note: &Value| match note.pointer(LEVEL) {
-        Some(level) => Some(match level.as_str().and_then(|level| level.parse::<u32>().ok()) {
-            None | Some(0 | 1) => Version::new(2, 11, 0),
-            Some(2 | 3) => Version::new(2, 12, 0),
-            Some(4) => Version::new(2, 14, 0),
-            Some(_) => Version::new(2, 15, 0),
-        }),
-        // Of every stream since then.
-        None => note.get("compression").map(|_| Version::new(2, 10, 0)),
+    let told = |note: &Value| match note.pointer(LEVEL)?.as_str()?.parse::<u32>().ok()? {
+        0 | 1 => None,
+        2 | 3 => Some(Version::new(2, 12, 0)),
+        4 => Some(Version::new(2, 14, 0)),
+        _ => Some(Version::new(2, 15, 0)),
     };
     let by_notes = notes(dir)?.iter().filter_map(|(_, note)| told(note.as_ref()?)).max();
     Ok(by_notes.max(logs(dir)?.iter().filter_map(|log| of_index(log)).max()))
@@ -42,17 +40,16 @@ fn logs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     Ok(streams.chain(groups.map(|group| group.path())).map(|log| log.join("msgs")).collect())
 }
 
-/// By the format of a log's index, which is written since 2.10, whoever made the stream, and each few minutes.
+/// Derives the writer from the format of the index file. A server rewrites it every few minutes, whoever created the stream.
 fn of_index(log: &Path) -> Option<Version> {
     let mut head = [0; 2];
     File::open(log.join("index.db")).ok()?.read_exact(&mut head).ok()?;
-    Some(match head {
-        [INDEX, 2] => Version::new(2, 11, 0),
-        [INDEX, 3] => Version::new(2, 12, 0),
-        [INDEX, format] if format > 3 => Version::new(2, 14, 0),
-        // The first format, or one that is encrypted.
-        _ => Version::new(2, 10, 0),
-    })
+    match head {
+        [INDEX, 3] => Some(Version::new(2, 12, 0)),
+        [INDEX, format] if format > 3 => Some(Version::new(2, 14, 0)),
+        // An older format, or an encrypted index.
+        _ => None,
+    }
 }
 
 /// The streams that a server cannot read which offers `level` of JetStream's API: they, or consumers of theirs, need
@@ -111,10 +108,8 @@ mod tests {
         // As the servers write it, shortened.
         put("$G/streams/OLD", r#"{"name":"OLD","num_replicas":1}"#);
         assert_eq!(at_least(dir.path()), Ok(None));
-        put("$G/streams/TEN", r#"{"name":"TEN","compression":"s2"}"#);
-        assert_eq!(at_least(dir.path()), Ok(Some(Version::new(2, 10, 0))));
         put("$G/streams/NEW", r#"{"name":"NEW","compression":"none","metadata":{"_nats.req.level":"0"}}"#);
-        assert_eq!(at_least(dir.path()), Ok(Some(Version::new(2, 11, 0))));
+        assert_eq!(at_least(dir.path()), Ok(None));
         assert_eq!(above(dir.path(), 0), Ok(Vec::new()));
         put("$G/streams/NEW/obs/D", r#"{"metadata":{"_nats.req.level":"1"}}"#);
         put("APP/streams/TTL", r#"{"metadata":{"_nats.req.level":"4"}}"#);
@@ -126,19 +121,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_of_2_9_tells_that_a_newer_server_has_had_it() {
+    fn index_format_shows_that_a_newer_server_opened_the_stream() {
         for (log, head, writer) in [
-            ("$G/streams/OLD", [11, 1], Version::new(2, 10, 0)),
-            ("$G/streams/OLD", [11, 3], Version::new(2, 12, 0)),
-            ("$SYS/_js_/_meta_", [11, 4], Version::new(2, 14, 0)),
-            ("$SYS/_js_/_meta_", [94, 4], Version::new(2, 10, 0)),
+            ("$G/streams/OLD", [11, 1], None),
+            ("$G/streams/OLD", [11, 3], Some(Version::new(2, 12, 0))),
+            ("$SYS/_js_/_meta_", [11, 4], Some(Version::new(2, 14, 0))),
+            ("$SYS/_js_/_meta_", [94, 4], None),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let log = dir.path().join("jetstream").join(log).join("msgs");
             fs::create_dir_all(&log).unwrap();
             assert_eq!(at_least(dir.path()), Ok(None));
             fs::write(log.join("index.db"), [&head[..], b"more"].concat()).unwrap();
-            assert_eq!(at_least(dir.path()), Ok(Some(writer)));
+            assert_eq!(at_least(dir.path()), Ok(writer));
         }
     }
 }

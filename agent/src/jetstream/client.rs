@@ -205,8 +205,7 @@ impl Api {
 
 /// One long-lived connection, replaced where the server is elsewhere or the user another.
 ///
-/// Also after a question that nobody answered. nats-server 2.9.10 drops a subscription that comes by a route while it
-/// reloads (`Unknown account … for remote subject`), and no answer of that server reaches this connection ever after.
+/// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
 #[derive(Debug, Default)]
 pub struct Link {
     known: Option<(SocketAddr, Option<Credentials>, Api)>,

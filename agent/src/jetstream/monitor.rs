@@ -41,8 +41,6 @@ pub struct Unanswered {
 /// /varz: the server in general.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Varz {
-    /// Id of this run of the server.
-    pub server_id: String,
     /// Its name: the node's id, if it is ours.
     pub server_name: String,
     pub version: String,
@@ -251,11 +249,9 @@ pub struct Routez {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Route {
-    /// Number of the connection, never used twice by a server.
-    pub rid: u64,
     /// server_id of the peer.
     pub remote_id: String,
-    /// server_name of the peer; empty on versions that do not tell it.
+    /// server_name of the peer.
     pub remote_name: String,
     /// How long a sign takes there and back, as Go writes it: `1.234ms`.
     pub rtt: String,

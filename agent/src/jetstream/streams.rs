@@ -1,8 +1,8 @@
 //! What a stream needs before a node may go, from what its leader tells of it. Pure.
 //!
 //! A copy is never taken away before there is another that is current. With more replicas than nodes that stay, the
-//! one here is given up and then their number lowered: 2.9 gives it up although it refuses to, and so the right one
-//! goes; 2.15 refuses, so that the number is lowered first, and then it is given up if it is still here. A lone copy is moved by a placement that names another node, which is taken off again afterwards;
+//! one here is given up and then their number lowered: that way the right one goes.
+//! 2.15 refuses this order, so that the number is lowered first, and then it is given up if it is still here. A lone copy is moved by a placement that names another node, which is taken off again afterwards;
 //! one of several is given up by its peer's removal, which chooses a free node where there is one.
 
 use serde_json::Value;

@@ -15,9 +15,6 @@ use crate::jetstream::monitor::{Jsz, Unanswered};
 /// What the leader says of a server that is not in its group.
 const NOT_A_MEMBER: &str = "not a member of the cluster";
 
-/// What a leader before 2.11 says of a successor that is wished for.
-const NO_TAGS: &str = "tags placement not supported";
-
 const STEP_DOWN: &str = "$JS.API.META.LEADER.STEPDOWN";
 
 /// The meta group, as its leader tells.
@@ -69,7 +66,7 @@ impl Group {
     }
 }
 
-/// What a server of this name is called in the meta group: 8 characters of its digest, the same in both versions.
+/// What a server of this name is called in the meta group: 8 characters of its digest.
 pub fn peer_id(name: &str) -> String {
     const CHARACTERS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let digest = Sha256::digest(name);
@@ -95,8 +92,7 @@ pub async fn group(api: &Api, deadline: Duration) -> Result<Option<Group>, Unans
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Told {
-    /// The tags by which streams are placed on it. (The old version's /varz keeps telling those that it was started
-    /// with.)
+    /// The tags by which streams are placed on it.
     pub tags: Vec<String>,
     pub ver: String,
 }
@@ -116,13 +112,10 @@ pub async fn step_down(api: &Api, deadline: Duration) -> Result<(), Unanswered> 
     api.request(STEP_DOWN, "".into(), deadline).await.map(drop)
 }
 
-/// Asks the meta leader to let the server with this tag lead; one before 2.11 knows no such wish, and lets anybody.
+/// Asks the meta leader to let the server with this tag lead.
 pub async fn step_down_for(api: &Api, tag: &str, deadline: Duration) -> Result<(), Unanswered> {
     let body = json!({"placement": {"tags": [tag]}}).to_string();
-    match api.request(STEP_DOWN, body.into(), deadline).await {
-        Err(err) if err.why.contains(NO_TAGS) => step_down(api, deadline).await,
-        done => done.map(drop),
-    }
+    api.request(STEP_DOWN, body.into(), deadline).await.map(drop)
 }
 
 /// Takes the server `name` out of the meta group. A live one's JetStream is disabled by it. One that is not in it
@@ -141,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_voter_known_by_its_id_alone_gets_its_name() {
-        // As real servers of both versions say.
+        // These ids come from real servers.
         for (name, id) in [
             ("n1", "fjFyEjc1"),
             ("w-n1-1", "XuBCh9zr"),

@@ -17,8 +17,6 @@ pub enum Illness {
     StoreFailed,
     /// It follows a leader whom none of its clients can ask anything.
     Deaf,
-    /// It has dropped a subscription of another server, and sends nothing there for it.
-    Unsubscribed,
 }
 
 /// A process that is to be replaced.
@@ -47,10 +45,6 @@ impl Ailment {
             }
             Illness::Deaf => {
                 "it follows a leader, and whatever its clients ask of JetStream is answered by nobody, also after it was reloaded"
-                    .to_owned()
-            }
-            Illness::Unsubscribed => {
-                "it dropped a subscription of another server while it reloaded, so that some messages never get there"
                     .to_owned()
             }
         };

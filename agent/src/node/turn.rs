@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const OUT_OF_REACH: Duration = Duration::from_secs(30);
 
 /// So long one node has its turn at the most: one that runs and never joins, or whose agent died with its turn not
-/// ended, must not keep all others out. A join takes seconds, and up to a minute on nats-server 2.9.
+/// ended, must not keep all others out. A join takes seconds, or longer on a busy host.
 const LONGEST: Duration = Duration::from_secs(300);
 
 /// The turns that are watched.

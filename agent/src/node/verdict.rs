@@ -5,12 +5,7 @@ use forest_core::reason::Reason;
 use serde_json::Value;
 
 use crate::jetstream::monitor::{Healthz, Jsz};
-use crate::jetstream::version::is_before_2_10;
 use crate::node::EngineObservation;
-
-/// What is said of a server before 2.10 that is well.
-const OLD: &str = "; of a stream whose replicas were raised it may lose messages when a server is killed: create \
-                   streams with their replicas, or upgrade to 2.10 or newer";
 
 /// The outcome of one check.
 #[derive(Debug, Clone, PartialEq)]
@@ -60,10 +55,7 @@ pub fn nats_check(seen: &EngineObservation) -> Verdict {
         Ok(trip) if trip.server_name != seen.node.as_str() => wrong("client", &trip.server_name),
         Ok(trip) => {
             let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
-            let mut text = format!("nats-server {} answers on port {}", varz.version, varz.port);
-            if is_before_2_10(&varz.version) {
-                text.push_str(OLD);
-            }
+            let text = format!("nats-server {} answers on port {}", varz.version, varz.port);
             Verdict::pass((f64::from(micros) / 1000.0).into(), text)
         }
     }
@@ -129,7 +121,7 @@ pub(crate) mod tests {
         EngineObservation {
             node: "grove-node-1".parse().unwrap(),
             varz: Ok(serde_json::from_str(
-                r#"{"server_id":"NA","server_name":"grove-node-1","version":"2.15.1","port":4222}"#,
+                r#"{"server_name":"grove-node-1","version":"2.15.1","port":4222}"#,
             )
             .unwrap()),
             healthz: Ok(Healthz { status: "ok".to_owned(), error: String::new() }),

@@ -1,6 +1,5 @@
 //! What the servers tell of the cluster, and where they are asked.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use forest_core::secrets::Credentials;
@@ -24,9 +23,6 @@ pub struct View {
     pub loaded: Option<Timestamp>,
     /// The name of its cluster; empty where it is in none.
     pub cluster: String,
-    /// The routes that stand, by the server's own numbers, where it is one that is deaf to what connects after a
-    /// reload: nats-server before 2.10 (measured with 2.9.10). Else empty.
-    pub unheard: BTreeSet<u64>,
     /// The meta leader that our own server reports.
     pub own_leader: Option<String>,
     /// How much our own server may store, as it says itself; `None` while its JetStream is disabled.

@@ -31,7 +31,6 @@ mod decide;
 mod found;
 mod programs;
 mod renewal;
-mod slot;
 mod swap;
 mod wanted;
 

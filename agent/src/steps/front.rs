@@ -27,7 +27,6 @@ use crate::engine::planned::Planned;
 use crate::engine::program::{Versions, runs_another};
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::jetstream::version::HEARS;
 use crate::node::{ChildName, ChildView, Fact, Seen, Wants};
 use crate::settings::{EngineKind, Settings};
 use crate::steps::{Look, Looked, Step, Verdict};
@@ -174,6 +173,8 @@ impl FrontStep {
 
     /// How the process `pid` comes to know what is planned.
     fn way(&self, planned: &Planned, pid: Option<u32>) -> Result<Way, Fault> {
+        let program = &planned.command.program;
+        self.versions.supported(program, EngineKind::NatsServer)?;
         let Some(pid) = pid else { return Ok(Way::None) };
         let (silent, is_new, read) = {
             let memory = self.memory();
@@ -183,7 +184,6 @@ impl FrontStep {
         let is_silent = |(silent, since): (u32, Instant)| {
             silent == pid && !patience.is_zero() && since.elapsed() >= patience
         };
-        let program = &planned.command.program;
         if silent.is_some_and(is_silent) || runs_another(pid, program) {
             return Ok(Way::Replace);
         }
@@ -192,10 +192,8 @@ impl FrontStep {
         if was_told || read.as_ref() == Some(&planned.text) {
             return Ok(Way::None);
         }
-        let version = self.versions.of(program, EngineKind::NatsServer)?;
-        let reloads = version.is_some_and(|version| version >= HEARS);
         let keeps_routes = read.is_some_and(|read| routes::are_kept(&read, &planned.text));
-        Ok(if reloads && keeps_routes { Way::Reload } else { Way::Replace })
+        Ok(if keeps_routes { Way::Reload } else { Way::Replace })
     }
 
     /// Have the nodes before this one had their time?

@@ -15,7 +15,6 @@ use super::disk::off_thread;
 use super::secrets::SecretsKeeper;
 use super::server::ServerProgram;
 use crate::child::Want;
-use crate::cluster::apart;
 use crate::cluster::companion::Companion;
 use crate::cluster::first_vote::until_listens;
 use crate::cluster::machine::{WitnessPlan, kept_duty};
@@ -130,7 +129,7 @@ impl WitnessStep {
         }
         // Once it ran, it would go on beside an engine of another version.
         if situation.founds() && seen.engine.pid.is_none() && !seen.witness.active {
-            self.fits(seen)?;
+            self.fits()?;
         }
         let (planned, digest) = self.planned(situation, seen, duty)?;
         let is_noted = NoteFile::new(&self.settings).is_of(&digest);
@@ -162,13 +161,13 @@ impl WitnessStep {
     }
 
     /// Can it found a group with the engine?
-    fn fits(&self, seen: &Seen) -> Result<(), Fault> {
+    fn fits(&self) -> Result<(), Fault> {
         let program = self.program.path.as_deref().ok();
         match (self.settings.engine.kind, program) {
             (EngineKind::Nimsforest, Some(program)) => {
                 Inside::new(&self.settings, &self.versions).admits(program)
             }
-            _ => apart::check(&self.settings, program, &self.versions, seen),
+            _ => Ok(()),
         }
     }
 

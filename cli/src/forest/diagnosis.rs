@@ -17,7 +17,7 @@ pub struct Due {
 
 impl Due {
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
-        // A server of 2.9 that is still to be reloaded would lose the answer to a person's first question.
+        // At step `engine`, the server may not have loaded its current configuration yet.
         let is_well = report.is_settled() && report.step != "engine" && !self.keeps_witness(report);
         missing(report, self.peers) == 0 && (is_well || self.is_about_the_away(report))
     }

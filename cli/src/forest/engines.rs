@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::version::{Succession, Version};
+use forest_core::version::{Succession, UnsupportedVersion, Version};
 use futures::future::join_all;
+use memchr::memmem;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -23,6 +24,39 @@ const ANSWER: Duration = Duration::from_secs(5);
 const SETTLES: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// The line of Go build information that identifies a binary as nats-server itself. It is a prefix for `/v2` builds.
+const NATS_SERVER_MAIN_PACKAGE: &[u8] = b"path\tgithub.com/nats-io/nats-server";
+/// The struct tag of a stream setting that was added in the minimum supported version. It is present in 2.12.8 and
+/// 2.15.1, and absent from 2.9.10. Change it together with [`forest_core::version::MIN_SUPPORTED`].
+const MIN_VERSION_MARKER: &[u8] = b"json:\"allow_atomic";
+
+/// Checks the contents of a nats-server or NimsForest binary, which may be for another architecture, without executing it.
+///
+/// `source` is the path or URL that the error names. Many nats-server builds record no version, so those are recognized by
+/// a stream setting. A binary that reveals nothing passes, and the agent checks it again before it starts it.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is, or embeds, a nats-server that is too old.
+pub fn require_supported_contents(source: &str, contents: &[u8]) -> Result<(), Failure> {
+    if let Ok(Some(version)) = Version::from_go_build_info(contents) {
+        return Ok(version.require_supported(source)?);
+    }
+    let contains = |text| memmem::find(contents, text).is_some();
+    if contains(NATS_SERVER_MAIN_PACKAGE) && !contains(MIN_VERSION_MARKER) {
+        return Err(UnsupportedVersion { binary: source.to_owned(), version: None }.into());
+    }
+    Ok(())
+}
+
+/// Applies [`require_supported_contents`] to the file at `path`.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is too old, and `local_state` if it cannot be read.
+pub fn require_supported_file(path: &Path) -> Result<(), Failure> {
+    let contents = std::fs::read(path).map_err(|err| Failure::state("read", path, &err))?;
+    require_supported_contents(&path.display().to_string(), &contents)
+}
+
 /// The version of the nats-server at `path`; `None`: it tells none, or is for other machines than this.
 pub async fn version(path: &Path) -> Option<Version> {
     let mut command = Command::new(path);
@@ -34,9 +68,11 @@ pub async fn version(path: &Path) -> Option<Version> {
 /// May a new node of the forest run this server beside the others? What they share could be lost with an older one.
 ///
 /// # Errors
-/// `engine_downgrade`, naming both.
+/// `engine_downgrade`, naming both. `engine_unsupported` if the server is too old for any forest.
 pub async fn may_join(registry: &Registry, forest: &ForestId, program: &Path) -> Result<(), Failure> {
-    let (Some(newest), Some(next)) = (registry.engine(forest), version(program).await) else { return Ok(()) };
+    let Some(next) = version(program).await else { return Ok(()) };
+    next.require_supported(program.display())?;
+    let Some(newest) = registry.engine(forest) else { return Ok(()) };
     if newest.followed_by(next) == Succession::Upward {
         return Ok(());
     }
@@ -132,10 +168,6 @@ impl Before {
             let level = match newest.followed_by(next) {
                 Succession::Upward => continue,
                 Succession::Downward(level) => level,
-                Succession::Destroys => {
-                    let why = "it would destroy messages there without a word; take one of 2.10 or newer";
-                    return Err(refused(node, *newest, next, why));
-                }
             };
             let streams = match &self.streams {
                 _ if !downgrade => {
@@ -255,7 +287,9 @@ mod tests {
         assert_eq!(refused.reason, Reason::EngineDowngrade);
         assert!(refused.message.contains("2.15.1") && refused.message.contains("is 2.12.8"), "{refused}");
         assert_eq!(may_join(&registry, &grove, &program("2.15.1")).await, Ok(()));
-        assert_eq!(may_join(&registry, &wood, &program("2.9.10")).await, Ok(()), "nobody told");
+        assert_eq!(may_join(&registry, &wood, &program("2.12.8")).await, Ok(()), "nobody told");
+        let refused = may_join(&registry, &wood, &program("2.11.11")).await.unwrap_err();
+        assert_eq!(refused.reason, Reason::EngineUnsupported);
     }
 
     fn before(wrote: &str, streams: Result<Inventory, String>) -> Before {
@@ -264,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn an_older_server_needs_a_word_and_one_that_destroys_has_none() {
+    fn older_server_requires_the_downgrade_flag() {
         let allows = |wrote: &str, next: &str, downgrade| {
             before(wrote, Ok(Inventory::default())).allows(next.parse().unwrap(), downgrade)
         };
         assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));
         assert_eq!(allows("2.15.1", "2.14.6", true), Ok(()));
-        for (next, downgrade) in [("2.14.6", false), ("2.9.10", false), ("2.9.10", true)] {
-            let refused = allows("2.15.1", next, downgrade).unwrap_err();
+        for next in ["2.14.6", "2.12.8"] {
+            let refused = allows("2.15.1", next, false).unwrap_err();
             assert_eq!(refused.reason, Reason::EngineDowngrade);
             assert!(refused.message.contains("2.15.1") && refused.message.contains(next), "{refused}");
         }

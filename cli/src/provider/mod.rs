@@ -102,6 +102,11 @@ pub(crate) async fn check(part: Option<Part>, fix: bool, named: Option<&Path>, e
     let mut checks = Checks::new(named, env);
     let wants = |one| part.is_none_or(|part| part == one);
     let config = find(named, env).path.and_then(|path| config::Config::load(&path, env).ok());
+    let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
+    if let Some(binary) = engine.and_then(|engine| engine.binary.as_deref()).filter(|_| wants(Part::Config)) {
+        let supported = crate::forest::engines::require_supported_file(binary);
+        checks.note("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+    }
     match config.and_then(|config| config.provider) {
         Some(config::Provider::Ssh) => ssh::check::check(&mut checks, wants).await,
         // Whoever plants nothing elsewhere yet is told what that would need.

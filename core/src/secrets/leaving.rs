@@ -138,7 +138,7 @@ impl Secrets {
 
     /// `heir` runs a server under the name of the witness that the dead `node` kept, to bring back the quorum that went
     /// with it; `None` where `node` does not leave or kept none. Never under the name of a node: as a peer of the streams
-    /// that were there, an empty server may come to lead them, and what the others have is gone (measured on 2.9).
+    /// that were there, an empty server may come to lead them, and what the others have is gone (measured on 2.9, not ruled out on newer versions).
     #[must_use]
     pub fn stand_in(&self, node: &NodeId, heir: &NodeId) -> Option<Self> {
         self.leaving(node.as_str())?;

@@ -117,7 +117,7 @@ fn who_wrote_the_store_is_told_and_kept_while_that_is_not_known() {
 
 #[test]
 fn the_forest_tells_the_newest_server_that_its_nodes_live_by() {
-    let old = json!([{"id": "n2", "ip": "fd00::8", "metadata": {"engine_version": "2.9.10"}}]);
+    let old = json!([{"id": "n2", "ip": "fd00::8", "metadata": {"engine_version": "2.12.3"}}]);
     let record = json!({"forests": {"grove": {"id": "grove", "size": "small"}}, "nodes": {"grove": old}});
     let found = Registry::parse(record.to_string().as_bytes()).unwrap();
     let version = |text: &str| Some(text.parse::<Version>().unwrap());

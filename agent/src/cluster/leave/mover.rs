@@ -24,9 +24,8 @@ const ORDER: Duration = Duration::from_secs(5);
 /// An act goes on so long, and is then looked at again.
 const ACT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(100);
-/// So long a stream is to have looked as it does, and nothing to have been asked for it: an old server that is asked
-/// for the next before the first is done with everywhere may leave a group without a leader (measured on 2.9.10:
-/// lowered, and given up 0.4 s later), or with the one that was to go (moved, and unpinned 0.2 s after that).
+/// Minimum time that a stream must be unchanged before the next request. A request that overtakes the previous one can
+/// leave the stream without a leader, or on the node that is leaving. A shorter wait has not been tested before 2.15.
 const REST: Duration = Duration::from_secs(3);
 /// The same where all servers are from here on: with 2.15.1 a second was enough in every flow of `make leave`.
 const SWIFT: (Version, Duration) = (Version::new(2, 15, 0), Duration::from_secs(1));

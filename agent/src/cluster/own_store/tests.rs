@@ -124,7 +124,7 @@ fn who_is_in_the_group_is_read_from_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let peers = dir.path().join("data").join(PEERS);
     fs::create_dir_all(peers.parent().unwrap()).unwrap();
-    // As 2.9 and 2.15 write it: two numbers, the ids of n3, n2 and n1, and two bytes more.
+    // As 2.15 writes it: two numbers, the ids of n3, n2 and n1, and two bytes more.
     let text = [&[3, 0, 0, 0, 3, 0, 0, 0][..], b"BXScrY9i44jzkV9DfjFyEjc1", &[0, 0]].concat();
     fs::write(peers, text).unwrap();
     for (node, counted) in [("n1", true), ("n3", true), ("n4", false)] {

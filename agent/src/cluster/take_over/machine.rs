@@ -3,7 +3,7 @@
 //! The rules: the store is moved only when every snapshot is whole and durable; a name for it is chosen before, so
 //! that a store of that name is the one that was moved. A stream that the forest has, and was not asked for by this
 //! take-over, is somebody else's and never touched; nor is one that holds messages which the snapshot cannot account
-//! for. Measured on 2.9.10 and 2.15.1: a restore that was cut short leaves a name without a stream, which must be
+//! for. Measured on 2.15.1: a restore that was cut short leaves a name without a stream, which must be
 //! deleted before another restore; on 2.15.1 it may leave the messages that had arrived, too.
 
 use std::collections::{BTreeMap, BTreeSet};

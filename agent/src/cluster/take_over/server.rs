@@ -118,7 +118,6 @@ impl StoreServer {
         crate::engine::lame_duck::end(self.child.id());
         let until = Instant::now() + STOP;
         while Instant::now() < until {
-            // 2.9 ends with code 1 when it was asked to, and all is well.
             if let Ok(Some(_)) = self.child.try_wait() {
                 return Ok(());
             }

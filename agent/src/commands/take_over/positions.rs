@@ -1,5 +1,4 @@
-//! Where the consumers of a restored stream stand. nats-server 2.9.10 was seen, once in some fifty take-overs, to have one
-//! at the beginning again; a restore once more sets it right.
+//! Verifies the consumer positions of a restored stream, and restores the stream again if a consumer was reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -158,7 +158,7 @@ impl TakeOver<'_> {
 /// Is the engine new enough for the old store? One that is not would lose messages without a word.
 fn reads_all(settings: &Settings) -> Result<(), Fault> {
     let (binary, dir) = (&settings.engine.binary, &settings.engine.data_dir);
-    let Some(engine) = Versions::default().of(binary, settings.engine.kind)? else { return Ok(()) };
+    let Some(engine) = Versions::default().supported(binary, settings.engine.kind)? else { return Ok(()) };
     let why = match written::at_least(dir)? {
         Some(writer) if engine < writer => format!("a server of {writer} or newer wrote"),
         _ => match written::above(dir, engine.level())? {

@@ -10,7 +10,6 @@ use super::{Done, Driver};
 use crate::driver::complaint::store_line;
 use crate::driver::diagnosis::{is_used_up, room};
 use crate::driver::vigil::Room;
-use crate::engine::diagnose::has_dropped_a_subscription;
 use crate::fault::Fault;
 use crate::node::Observation;
 use crate::settings::EngineKind;
@@ -56,7 +55,6 @@ impl Driver {
         self.complaints.heed(kind, &engine.log_tail, now);
         self.engine_vigil.of(engine.pid(), engine.adopted);
         self.engine_vigil.read(store_line(kind, &engine.log_tail), now);
-        self.engine_vigil.has_dropped(has_dropped_a_subscription(&engine.telling), now);
         self.witness_vigil.of(witness.pid(), witness.adopted);
         self.witness_vigil.read(store_line(EngineKind::NatsServer, &witness.log_tail), now);
         self.judge();

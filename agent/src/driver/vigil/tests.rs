@@ -112,20 +112,6 @@ fn one_that_stays_deaf_to_its_leader_is_begun_anew_twice_and_no_more() {
 }
 
 #[test]
-fn a_dropped_subscription_counts_against_the_process_that_dropped_it_alone() {
-    let start = Instant::now();
-    let mut vigil = watched(LIMIT, start);
-    vigil.has_dropped(true, start);
-    assert_eq!(vigil.ailment(start + CALM).map(|ailing| ailing.illness), Some(Illness::Unsubscribed));
-    // The next one's first line is read a moment after it has begun.
-    vigil.of(Some(PID + 1), false);
-    vigil.has_dropped(true, start + secs(10));
-    assert_eq!(vigil.ailment(start + secs(10)), None);
-    vigil.has_dropped(false, start + secs(11));
-    assert_eq!(vigil.ailment(start + secs(600)), None);
-}
-
-#[test]
 fn one_that_becomes_deaf_when_it_is_young_is_waited_for_less_long() {
     let found = |from: u64| {
         let begun = Instant::now();

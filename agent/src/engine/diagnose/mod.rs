@@ -14,7 +14,7 @@ use crate::engine::ports::Holder;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
-pub use notice::{has_dropped_a_subscription, hear, notice};
+pub use notice::{hear, notice};
 
 /// The longest quotation from a log, in characters.
 const QUOTE: usize = 300;

@@ -10,26 +10,17 @@ use crate::fault::Fault;
 const WARNING: &str = "⚠\u{fe0f}";
 const STARTS: [&str; 2] = ["Starting NimsForest", "[INF] Starting nats-server"];
 const TELLING: [&str; 3] = [WARNING, "NimsForest is fully operational", "Management API at "];
-/// nats-server 2.9.10 knows no account for a moment while it reloads, and drops what a route subscribes to just then. Nobody
-/// sends that again. Every server has these two accounts, so nothing else makes it say so.
-const DROPPED: [&str; 2] =
-    ["Unknown account \"$SYS\" for remote subject", "Unknown account \"$G\" for remote subject"];
 
 /// What a line of a server's log is to its life.
 pub fn hear(line: &str) -> Heard {
     let holds_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
     if holds_any(&STARTS) {
         Heard::Start
-    } else if holds_any(&TELLING) || holds_any(&DROPPED) {
+    } else if holds_any(&TELLING) {
         Heard::Telling
     } else {
         Heard::Passing
     }
-}
-
-/// Has the server dropped a subscription of another, by the `telling` lines of its run?
-pub fn has_dropped_a_subscription(telling: &[String]) -> bool {
-    telling.iter().any(|line| DROPPED.iter().any(|part| line.contains(part)))
 }
 
 /// What is wrong with a NimsForest that runs, by the `telling` lines of its run; the worse first.

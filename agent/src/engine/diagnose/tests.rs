@@ -1,4 +1,4 @@
-//! The lines are those of nats-server 2.9.10 and 2.15.1, provoked; NimsForest's as it prints them.
+//! The lines are those of real nats-servers, provoked; NimsForest's as it prints them.
 
 use super::*;
 

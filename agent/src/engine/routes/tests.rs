@@ -45,31 +45,21 @@ fn config(record: &Record, renewed: bool, nodes: u8) -> Config {
 
 /// A server as it was measured: its list, and by which URL it knows each route.
 struct Model {
-    /// It knows its routes by the URL that it dialed last: nats-server before 2.10.
-    takes_over: bool,
     loaded: Config,
     known_by: Vec<Route>,
     closed: usize,
 }
 
 impl Model {
-    fn start(takes_over: bool, config: &Config) -> Self {
+    fn start(config: &Config) -> Self {
         let (loaded, known_by) = (config.clone(), config.routes.clone());
-        Self { takes_over, loaded, known_by, closed: 0 }
+        Self { loaded, known_by, closed: 0 }
     }
 
     /// Reads `config`; routes are dialed that are new in the list.
     fn read(&mut self, config: &Config) {
         let (before, after) = (&self.loaded.routes, &config.routes);
         let new: Vec<&Route> = after.iter().filter(|route| !before.contains(route)).collect();
-        if self.takes_over {
-            // Duplicates are dialed at once; the stages leave them the time.
-            for route in &mut self.known_by {
-                if let Some(last) = new.iter().rev().find(|new| new.to == route.to) {
-                    *route = (*last).clone();
-                }
-            }
-        }
         let goes = |route: &Route| before.contains(route) && !after.contains(route);
         let (closed, stand): (Vec<_>, Vec<_>) = self.known_by.drain(..).partition(goes);
         self.known_by = stand;
@@ -100,30 +90,28 @@ impl Model {
 
 #[test]
 fn rotations_close_no_route_that_stands_and_are_told_of_once() {
-    for takes_over in [true, false] {
-        let all = stages();
-        let mut model = Model::start(takes_over, &config(&all[0], false, 3));
-        let mut told = 0;
-        for record in &all {
-            let planned = config(record, false, 3);
-            told += usize::from(is_due(&model.loaded, &planned, true));
-            model.tell(&planned, true);
-            assert_eq!(model.loaded.rest(), planned.rest(), "password and user are read at once");
-        }
-        assert_eq!(told, 2);
-        // A node more, and one less.
-        model.tell(&config(all.last().unwrap(), false, 4), true);
-        model.tell(&config(all.last().unwrap(), false, 3), true);
-        assert_eq!(ends(&model.loaded).len(), 3);
-        assert_eq!(model.closed, 0, "{takes_over}");
+    let all = stages();
+    let mut model = Model::start(&config(&all[0], false, 3));
+    let mut told = 0;
+    for record in &all {
+        let planned = config(record, false, 3);
+        told += usize::from(is_due(&model.loaded, &planned, true));
+        model.tell(&planned, true);
+        assert_eq!(model.loaded.rest(), planned.rest(), "password and user are read at once");
     }
+    assert_eq!(told, 2);
+    // A node more, and one less.
+    model.tell(&config(all.last().unwrap(), false, 4), true);
+    model.tell(&config(all.last().unwrap(), false, 3), true);
+    assert_eq!(ends(&model.loaded).len(), 3);
+    assert_eq!(model.closed, 0);
 }
 
 #[test]
 fn where_a_route_is_missing_all_is_dialed_anew() {
     let all = stages();
     let done = config(&all[3], false, 3);
-    let mut model = Model::start(false, &config(&all[0], false, 3));
+    let mut model = Model::start(&config(&all[0], false, 3));
     for record in &all[..4] {
         model.tell(&config(record, false, 3), true);
     }
@@ -156,19 +144,17 @@ proptest! {
     fn what_is_closed_is_dialed_anew(
         how in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
-        for takes_over in [true, false] {
-            let all = stages();
-            let mut model = Model::start(takes_over, &config(&all[0], false, 3));
-            for (record, (forgets, all_stand, restarts, nodes)) in all.iter().zip(&how) {
-                let planned = config(record, !all_stand, *nodes);
-                if *restarts {
-                    model = Model::start(takes_over, &planned);
-                } else if *forgets {
-                    // Not known: it is told all the same.
-                    model.read(&planned);
-                } else {
-                    model.tell(&planned, *all_stand);
-                }
+        let all = stages();
+        let mut model = Model::start(&config(&all[0], false, 3));
+        for (record, (forgets, all_stand, restarts, nodes)) in all.iter().zip(&how) {
+            let planned = config(record, !all_stand, *nodes);
+            if *restarts {
+                model = Model::start(&planned);
+            } else if *forgets {
+                // Not known: it is told all the same.
+                model.read(&planned);
+            } else {
+                model.tell(&planned, *all_stand);
             }
         }
     }

@@ -14,13 +14,14 @@ fn answers_of_old_and_new_versions_are_read() {
     )
     .unwrap();
     assert_eq!(jsz.meta_cluster.unwrap().cluster_size, 3);
-    let routez: Routez =
-        serde_json::from_str(r#"{"num_routes":1,"routes":[{"rid":5,"remote_id":"NA","ip":"10.0.0.2"}]}"#)
-            .unwrap();
+    let routez: Routez = serde_json::from_str(
+        r#"{"num_routes":1,"routes":[{"rid":5,"remote_id":"NA","remote_name":"n2","ip":"10.0.0.2"}]}"#,
+    )
+    .unwrap();
     assert_eq!(routez.routes[0].remote_id, "NA");
-    assert_eq!(routez.routes[0].remote_name, "");
+    assert_eq!(routez.routes[0].remote_name, "n2");
     let varz: Varz = serde_json::from_str(
-        r#"{"server_id":"NA","server_name":"n1","version":"2.9.10","port":4222,"cpu":0}"#,
+        r#"{"server_id":"NA","server_name":"n1","version":"2.15.1","port":4222,"cpu":0}"#,
     )
     .unwrap();
     assert_eq!((varz.port, varz.mem), (4222, 0));

@@ -18,7 +18,6 @@ use crate::engine::nats_config::Config;
 use crate::engine::planned::{Draft, Planned};
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
-use crate::jetstream::version::HEARS;
 use crate::node::Seen;
 use crate::settings::EngineKind;
 use crate::steps::Verdict;
@@ -120,7 +119,7 @@ impl EngineStep {
         match next {
             Next::GoOn => Ok(format!("the engine is to run by {}", planned.file.display())),
             Next::Tell(pid, config) => {
-                self.tell(pid, config, planned, seen).await?;
+                self.tell(pid, config, planned).await?;
                 Ok(format!("the engine (pid {pid}) has read its configuration"))
             }
             Next::Renew(renewal) => self.renew(seen, renewal).await,
@@ -140,6 +139,12 @@ impl EngineStep {
 
     /// Notes what is to be noted before a run, and writes a draft of the configuration.
     fn prepare(&self, run: Run) -> Result<(Run, Draft), Fault> {
+        // An old server may reject the configuration, which would hide the real cause.
+        if let Err(fault) = self.versions.supported(&run.planned.command.program, EngineKind::NatsServer)
+            && fault.reason == Reason::EngineUnsupported
+        {
+            return Err(fault);
+        }
         if let Some((founding, phase)) = &run.note {
             MarkerFile::new(&self.settings).note(founding, *phase)?;
         }
@@ -152,16 +157,7 @@ impl EngineStep {
     }
 
     /// Lets the server `pid` read `config`; its file then holds what is planned, for its next start.
-    async fn tell(&self, pid: u32, config: Config, planned: Planned, seen: &Seen) -> Result<(), Fault> {
-        if seen.view.version.is_some_and(|version| version < HEARS) {
-            let clock = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
-            tokio::time::sleep(super::slot::wait(
-                self.settings.node.as_str(),
-                &seen.followed().names(),
-                clock,
-            ))
-            .await;
-        }
+    async fn tell(&self, pid: u32, config: Config, planned: Planned) -> Result<(), Fault> {
         let passing = Planned { text: config.clone(), ..planned.clone() };
         let behind = BehindFile::new(&self.settings);
         off_thread(move || {
@@ -174,8 +170,7 @@ impl EngineStep {
         let told = reload(pid, &self.settings.state_dir.join("log/engine.log")).await;
         off_thread(move || planned.write()).await?;
         told?;
-        // Those that were seen before: of one that came meanwhile nobody knows.
-        self.memory().has_read(pid, config, seen.view.unheard.clone());
+        self.memory().has_read(pid, config);
         Ok(())
     }
 }

@@ -4,7 +4,6 @@
 //! where it has not read it already, as far as that can be known; and not for the URLs of routes that stand
 //! ([`routes`]).
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
@@ -38,8 +37,6 @@ pub(super) struct Memory {
     loaded: Option<(u32, Config)>,
     /// When a server was last told to read its configuration.
     signalled: Option<Instant>,
-    /// The routes that stood when this process was told so, if it is one that is deaf to later ones.
-    heard: Option<(u32, BTreeSet<u64>)>,
     /// The process whose routes were replaced.
     renewed: Option<u32>,
     /// The process that was last told to make way for NimsForest, or for the server in its place, and when.
@@ -79,9 +76,9 @@ impl Memory {
         self.signalled = Some(now);
     }
 
-    /// The server `pid` has read `config`, while these routes stood.
-    pub(super) fn has_read(&mut self, pid: u32, config: Config, routes: BTreeSet<u64>) {
-        (self.loaded, self.heard) = (Some((pid, config)), Some((pid, routes)));
+    /// The server `pid` has read `config`.
+    pub(super) fn has_read(&mut self, pid: u32, config: Config) {
+        self.loaded = Some((pid, config));
     }
 
     /// The process `pid` was told to make way.
@@ -114,8 +111,6 @@ pub(super) struct Inputs<'a> {
     pub(super) loaded: Option<Timestamp>,
     /// Has it a route to every node that it could have one to?
     pub(super) all_stand: bool,
-    /// Its routes, where it does not hear what connects after a reload.
-    pub(super) unheard: &'a BTreeSet<u64>,
     /// It follows a meta leader that its clients cannot ask.
     pub(super) is_deaf: bool,
     /// Where a run is wanted, what bears on it.
@@ -323,7 +318,7 @@ fn tell(
 ) -> Option<Verdict<Next>> {
     let fault = if is_unread(inputs, planned, pid, memory, notes) {
         Fault::new(Reason::EngineReloadSilent, "the engine has not read its new configuration yet")
-    } else if is_deaf(inputs, pid, memory) {
+    } else if is_deaf(inputs, memory) {
         let message = "the engine does not hear all servers of its cluster; it is to be reloaded";
         Fault::new(Reason::JetstreamNoAnswer, message)
     } else {
@@ -364,17 +359,10 @@ fn is_unread(
     due
 }
 
-/// nats-server 2.9, once reloaded, takes no note of what the system account of servers that connect later can be asked,
-/// until it is reloaded again: JetStream's API goes silent (measured with 2.9.10; not with 2.15.1). So it is reloaded for
-/// routes that came since; and whatever its version, where it follows a meta leader that its clients cannot ask.
-fn is_deaf(inputs: &Inputs<'_>, pid: u32, memory: &Memory) -> bool {
-    let unheard = match memory.heard.as_ref().filter(|(process, _)| *process == pid) {
-        Some((_, routes)) => !inputs.unheard.is_subset(routes),
-        // By an earlier life of this agent it may have been reloaded.
-        None => !inputs.unheard.is_empty(),
-    };
+/// Returns whether the server needs a reload because its JetStream API cannot reach the meta leader that it follows.
+fn is_deaf(inputs: &Inputs<'_>, memory: &Memory) -> bool {
     let lately = memory.signalled.is_some_and(|at| inputs.now.saturating_duration_since(at) < RELOAD_PAUSE);
-    unheard || (inputs.is_deaf && !lately)
+    inputs.is_deaf && !lately
 }
 
 #[cfg(test)]

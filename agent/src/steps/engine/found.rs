@@ -9,7 +9,6 @@ use forest_core::secrets::rotation::Stage;
 use super::EngineStep;
 use super::decide::{Found, Inputs, Origin};
 use super::wanted::{Run, Server, Wanted, wanted};
-use crate::cluster::apart;
 use crate::engine::behind::BehindFile;
 use crate::engine::planned::Planned;
 use crate::engine::started::Started;
@@ -24,7 +23,7 @@ const DEAF_LOOKS: u32 = 2;
 const ROUTELESS_LOOKS: u32 = 3;
 
 impl EngineStep {
-    /// What should be with it. A group that would never have a leader is not founded.
+    /// What should be with it.
     pub(super) fn wanted(&self, seen: &Seen) -> Result<Wanted, Fault> {
         let record = seen.record();
         let accepted = record.is_some_and(|record| record.progress().stage == Stage::Accepted);
@@ -34,16 +33,7 @@ impl EngineStep {
             Ok(program) => Ok(Server { program, has_door: self.has_door(program, seen)? }),
             Err(fault) => Err(fault.clone()),
         };
-        let wanted = wanted(&self.settings, server, seen, renewed, &self.certificates)?;
-        let is_server = self.settings.engine.kind == EngineKind::NatsServer;
-        let begins =
-            matches!(&wanted, Wanted::Run(run) if run.founds && is_server && seen.engine.pid.is_none());
-        let witness = self.server.path.as_deref().ok();
-        let apart = || apart::check(&self.settings, witness, &self.versions, seen);
-        Ok(match begins.then(apart) {
-            Some(Err(fault)) => Wanted::Hold(fault),
-            _ => wanted,
-        })
+        wanted(&self.settings, server, seen, renewed, &self.certificates)
     }
 
     /// As the server that runs, or as the one that is to run: a newer one may stand in its place, and wait for its turn.
@@ -69,7 +59,6 @@ impl EngineStep {
             version: view.version.filter(|_| answers.is_some()).map(|version| (version, kind)),
             loaded: view.loaded,
             all_stand: all_stand(seen),
-            unheard: &view.unheard,
             is_deaf: seen.deaf_looks >= DEAF_LOOKS,
             run: if let Wanted::Run(run) = wanted { self.found_of(run, seen)? } else { Found::default() },
         })

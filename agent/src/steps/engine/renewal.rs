@@ -90,12 +90,7 @@ impl EngineStep {
             group: seen.view.group.as_ref(),
             deaf: ailing.illness == Illness::Deaf,
             routed: seen.routed,
-            // It votes as well as ever: however long others are missing, no quorum is broken for it.
-            waited: if ailing.illness == Illness::Unsubscribed {
-                Duration::ZERO
-            } else {
-                ailing.since.elapsed()
-            },
+            waited: ailing.since.elapsed(),
             clock: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
         }))
     }
@@ -151,8 +146,8 @@ impl EngineStep {
             }
             has_turn = true;
         }
-        let leaves = matches!(illness, Illness::StoreFailed | Illness::Deaf | Illness::Unsubscribed)
-            && seen.runs_server(&self.settings);
+        let leaves =
+            matches!(illness, Illness::StoreFailed | Illness::Deaf) && seen.runs_server(&self.settings);
         self.make_way(pid, leaves).await;
         self.until_back(pid, seen.view.own_leader.is_some()).await;
         if has_turn {

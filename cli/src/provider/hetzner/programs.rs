@@ -13,6 +13,7 @@ use crate::args;
 use crate::config::{Download, Engine, EngineKind};
 use crate::environment::Environment;
 use crate::failure::Failure;
+use crate::forest::engines;
 use crate::forest::shelf::{Programs, Shelved};
 use crate::ui::progress::Progress;
 
@@ -306,6 +307,9 @@ fn check(name: &str, from: &str, bytes: &[u8], wanted: &Wanted) -> Result<(), Fa
             Reason::ProgramArchitecture.remedy()
         );
         return Err(Failure::new(Reason::ProgramArchitecture, message));
+    }
+    if name != "forest-agent" {
+        engines::require_supported_contents(from, bytes)?;
     }
     match (needs.glibc, elf::glibc_of_image(&wanted.image)) {
         (Some(due), Some(there)) if due > there => {

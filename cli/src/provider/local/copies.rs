@@ -156,13 +156,17 @@ pub async fn are_themselves(programs: &Programs) -> Result<(), Failure> {
         return Err(Failure::new(Reason::AgentStart, message));
     }
     match (&programs.binary, &programs.download, programs.engine) {
-        (Some(binary), None, EngineKind::NatsServer) if engines::version(binary).await.is_none() => {
-            let message = format!(
-                "{0} is no nats-server for this machine: `{0} --version` tells no version of one",
-                binary.display()
-            );
-            Err(Failure::new(Reason::EngineNotExecutable, message))
+        (Some(binary), None, EngineKind::NatsServer) => {
+            let Some(version) = engines::version(binary).await else {
+                let message = format!(
+                    "{0} is no nats-server for this machine: `{0} --version` tells no version of one",
+                    binary.display()
+                );
+                return Err(Failure::new(Reason::EngineNotExecutable, message));
+            };
+            Ok(version.require_supported(binary.display())?)
         }
+        (Some(binary), None, EngineKind::Nimsforest) => engines::require_supported_file(binary),
         _ => Ok(()),
     }
 }

@@ -1,5 +1,7 @@
 //! A model of one node's server, which reads its file when it starts and when it is told to, and of an agent that forgets.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -14,9 +16,6 @@ struct Server {
     read: Config,
     read_at: Timestamp,
     answers: bool,
-    /// Its routes, and those that it hears.
-    routes: BTreeSet<u64>,
-    hears: BTreeSet<u64>,
 }
 
 struct World {
@@ -31,12 +30,11 @@ struct World {
     memory: Memory,
     starts: u32,
     told: u32,
-    is_old: bool,
     all_stand: bool,
 }
 
 impl World {
-    fn new(is_old: bool) -> Self {
+    fn new() -> Self {
         let command = crate::child::Command::new("/opt/nats-server");
         let planned =
             Planned { command, file: "/run/nats.conf".into(), text: config(0, 1, "a"), beside: Vec::new() };
@@ -51,7 +49,6 @@ impl World {
             memory: Memory::default(),
             starts: 0,
             told: 0,
-            is_old,
             all_stand: true,
         }
     }
@@ -59,8 +56,6 @@ impl World {
     fn decide(&mut self) -> (Verdict<Next>, Vec<Note>) {
         let server = self.server.as_ref();
         let answering = server.filter(|server| server.answers);
-        let unheard =
-            answering.filter(|_| self.is_old).map(|server| server.routes.clone()).unwrap_or_default();
         let pid = server.map(|server| server.pid);
         let written = self.file.as_ref().filter(|(config, _)| *config == self.planned.text);
         let before = self.memory.planned().map(|planned| planned.text);
@@ -73,7 +68,6 @@ impl World {
             version: None,
             loaded: answering.map(|server| server.read_at),
             all_stand: self.all_stand,
-            unheard: &unheard,
             is_deaf: false,
             run: Found {
                 written: written.map(|(_, at)| *at),
@@ -118,8 +112,8 @@ impl World {
                 !(closed && all_stand && self.memory.loaded(pid).is_some()),
                 "a route that stands is closed"
             );
-            let unheard = if self.is_old { server.routes.clone() } else { BTreeSet::new() };
-            (server.read, server.read_at, server.hears) = (config.clone(), self.time, server.routes.clone());
+            server.read = config.clone();
+            server.read_at = self.time;
             self.behind = None;
             self.memory.signals(self.now);
             if config != self.planned.text {
@@ -127,7 +121,7 @@ impl World {
                 self.pass(1);
                 self.file = Some((self.planned.text.clone(), self.time));
             }
-            self.memory.has_read(pid, config, unheard);
+            self.memory.has_read(pid, config);
             self.told += 1;
         }
         false
@@ -141,14 +135,8 @@ impl World {
     fn start(&mut self) {
         if let (true, None, Some((config, _))) = (self.wanted, &self.server, &self.file) {
             self.starts += 1;
-            self.server = Some(Server {
-                pid: self.starts,
-                read: config.clone(),
-                read_at: self.time,
-                answers: false,
-                routes: BTreeSet::from([0]),
-                hears: BTreeSet::from([0]),
-            });
+            self.server =
+                Some(Server { pid: self.starts, read: config.clone(), read_at: self.time, answers: false });
         }
     }
 
@@ -161,9 +149,6 @@ impl World {
                 self.planned.text = config(*password, *routes, if *rest { "a" } else { "b" });
             }
             Event::Answers => self.server.iter_mut().for_each(|server| server.answers = true),
-            Event::Connects(route) => {
-                self.server.iter_mut().for_each(|server| server.routes.extend([u64::from(*route)]));
-            }
             Event::Routes(all_stand) => self.all_stand = *all_stand,
             Event::Dies => {
                 self.server = None;
@@ -180,7 +165,6 @@ enum Event {
     /// Another configuration: by which password routes are dialed, how many, and the rest.
     Wanted(u8, u8, bool),
     Answers,
-    Connects(u8),
     Routes(bool),
     Dies,
     AgentDies,
@@ -191,7 +175,6 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         4 => Just(Event::Look),
         2 => (0..3u8, 1..4u8, any::<bool>()).prop_map(|(word, routes, rest)| Event::Wanted(word, routes, rest)),
         2 => Just(Event::Answers),
-        1 => (0..4u8).prop_map(Event::Connects),
         1 => any::<bool>().prop_map(Event::Routes),
         1 => Just(Event::Dies),
         1 => Just(Event::AgentDies),
@@ -226,8 +209,8 @@ fn wanted(planned: &Planned) -> Wanted {
 proptest! {
     /// Whatever happened: once it is quiet, the server has read what is wanted, and is not told for ever.
     #[test]
-    fn a_server_comes_to_run_by_what_is_wanted(is_old in any::<bool>(), events in events()) {
-        let mut world = World::new(is_old);
+    fn a_server_comes_to_run_by_what_is_wanted(events in events()) {
+        let mut world = World::new();
         events.iter().for_each(|event| world.happens(event));
         world.all_stand = true;
         world.look();
@@ -241,7 +224,6 @@ proptest! {
         prop_assert!(server.read.rest() == world.planned.text.rest());
         // To whom routes stand already, an agent that has just begun need not name him.
         prop_assert!(world.behind.is_some() || ends(&server.read) == ends(&world.planned.text));
-        prop_assert!(!is_old || server.hears == server.routes, "it is deaf");
         // A route that is missing is dialed by what is wanted now.
         world.all_stand = false;
         prop_assert!((0..LOOKS).any(|_| world.look()));
@@ -250,7 +232,6 @@ proptest! {
 }
 
 fn verdict(wanted: &Wanted, child: ChildView, memory: &mut Memory, run: Found<'_>) -> Verdict<Next> {
-    let unheard = BTreeSet::new();
     let inputs = Inputs {
         now: Instant::now(),
         child,
@@ -258,7 +239,6 @@ fn verdict(wanted: &Wanted, child: ChildView, memory: &mut Memory, run: Found<'_
         version: None,
         loaded: None,
         all_stand: true,
-        unheard: &unheard,
         is_deaf: false,
         run,
     };
@@ -271,7 +251,7 @@ const LIVES: ChildView = ChildView { pid: Some(7), active: true, stopped: false 
 fn who_must_not_start_is_left_alone_while_it_runs_and_a_displaced_one_is_ended() {
     let (fault, memory) = (Fault::new(Reason::NoWitness, "none"), &mut Memory::default());
     let [hold, displaced] = [Wanted::Hold(fault.clone()), Wanted::Displaced(fault)];
-    memory.asks(Asked::Run(Box::new(World::new(false).planned)));
+    memory.asks(Asked::Run(Box::new(World::new().planned)));
     assert!(matches!(verdict(&hold, LIVES, memory, Found::default()), Verdict::Waits(_)));
     assert!(matches!(verdict(&displaced, LIVES, memory, Found::default()), Verdict::Due(..)));
     let gone = ChildView { pid: None, ..LIVES };
@@ -288,7 +268,7 @@ fn who_must_not_start_is_left_alone_while_it_runs_and_a_displaced_one_is_ended()
 /// Noted by a plan that is not its own, it would be called in need of a restart for ever.
 #[test]
 fn of_a_nimsforest_without_a_plan_nothing_is_noted() {
-    let (planned, memory) = (World::new(false).planned, &mut Memory::default());
+    let (planned, memory) = (World::new().planned, &mut Memory::default());
     memory.asks(Asked::Run(Box::new(planned.clone())));
     let Wanted::Run(mut run) = wanted(&planned) else { unreachable!() };
     assert!(run.by(Some(EngineKind::Nimsforest)).is_none() && run.by(None).is_none());
@@ -301,7 +281,7 @@ fn of_a_nimsforest_without_a_plan_nothing_is_noted() {
 
 #[test]
 fn what_could_not_be_started_again_is_not_ended() {
-    let (world, memory) = (World::new(false), &mut Memory::default());
+    let (world, memory) = (World::new(), &mut Memory::default());
     memory.asks(Asked::Run(Box::new(world.planned.clone())));
     let found = |withheld: Option<Reason>| Found {
         written: Some(Timestamp::UNIX_EPOCH),

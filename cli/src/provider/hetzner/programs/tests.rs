@@ -63,6 +63,26 @@ fn what_is_missing_is_told_with_what_was_seen_and_a_way_to_get_it() {
 }
 
 #[test]
+fn old_server_for_another_architecture_is_refused_without_running_it() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&dir, "forest-agent", ARM);
+    let server = put(&dir, "nats-server", ARM);
+    let find_with = |version: &str, struct_tag: &str| {
+        let module = "github.com/nats-io/nats-server/v2";
+        let build_info = format!("path\t{module}\nmod\t{module}\t{version}\t\n{struct_tag}");
+        fs::write(&server, [executable(ARM), build_info.into_bytes()].concat()).unwrap();
+        find(&dir, &Engine::default(), Architecture::Arm)
+    };
+    for (version, named) in [("v2.11.11", "nats-server 2.11.11"), ("(devel)", "an old nats-server")] {
+        let err = find_with(version, "").unwrap_err();
+        assert_eq!(err.reason, Reason::EngineUnsupported);
+        assert!(err.message.contains(named) && err.message.contains("nats-server/releases"), "{err}");
+    }
+    find_with("v2.12.0", "").unwrap();
+    find_with("(devel)", r#"json:"allow_atomic,omitempty""#).unwrap();
+}
+
+#[test]
 fn nimsforest_brings_a_nats_server_for_the_witness() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["forest-agent", "nats-server", "nims"] {

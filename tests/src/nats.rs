@@ -1,56 +1,57 @@
-//! The real nats-servers that tests run against: the newest release, and the oldest that is still installed by a
-//! distribution.
+//! The pinned nats-server binaries that tests run against. They are in `.tools/` at the root of the workspace.
 
 use std::path::{Path, PathBuf};
 
-/// Variable with the paths, separated by colons; `make test` sets it.
-pub const VARIABLE: &str = "FOREST_TEST_NATS";
+use crate::programs;
 
-/// Every nats-server there is to test against.
+/// The version of [`server`].
+pub const NEWEST_VERSION: &str = "2.15.1";
+/// The version of [`oldest_supported`].
+pub const OLDEST_SUPPORTED_VERSION: &str = "2.12.8";
+/// The version of [`legacy`].
+pub const LEGACY_VERSION: &str = "2.9.10";
+/// The version that [`write_unsupported`] prints. It is the last release below the supported range.
+pub const UNSUPPORTED_VERSION: &str = "2.11.11";
+
+/// Returns the path of the newest nats-server. Tests use it unless they need a particular version.
 ///
 /// # Panics
-/// There is none, or one of those named is missing.
-#[must_use]
-pub fn servers() -> Vec<PathBuf> {
-    let found: Vec<_> = match std::env::var_os(VARIABLE) {
-        Some(paths) => std::env::split_paths(&paths).collect(),
-        None => installed(),
-    };
-    assert!(!found.is_empty(), "no nats-server to test against: run make tools");
-    for path in &found {
-        assert!(path.is_file(), "{} is missing: run make tools", path.display());
-    }
-    found
-}
-
-/// The first of [`servers`].
-///
-/// # Panics
-/// As [`servers`].
+/// If the binary is not installed.
 #[must_use]
 pub fn server() -> PathBuf {
-    servers().swap_remove(0)
+    pinned(NEWEST_VERSION, "make test")
 }
 
-/// One of an age between those, and of the minor version that NimsForest has inside: its neighbours are such.
+/// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest embeds.
 ///
 /// # Panics
-/// It is not installed.
+/// If the binary is not installed.
 #[must_use]
-pub fn between() -> PathBuf {
-    let found = std::fs::read_dir(tools().join("between")).into_iter().flatten().flatten();
-    found.map(|entry| entry.path()).next().expect("a nats-server between the others: run make test-tools")
+pub fn oldest_supported() -> PathBuf {
+    pinned(OLDEST_SUPPORTED_VERSION, "make test")
 }
 
-fn tools() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("/")).join(".tools")
+/// Returns the path of an unsupported nats-server. Its only use is to write a store for the import test.
+///
+/// # Panics
+/// If the binary is not installed.
+#[must_use]
+pub fn legacy() -> PathBuf {
+    pinned(LEGACY_VERSION, "make test-system")
 }
 
-fn installed() -> Vec<PathBuf> {
-    let tools = tools();
-    ["nats-server-2.15.1", "nats-server-debian"]
-        .map(|name| tools.join(name))
-        .into_iter()
-        .filter(|path| path.is_file())
-        .collect()
+/// Replaces `path` with a fake nats-server that prints [`UNSUPPORTED_VERSION`] and rejects every other argument.
+///
+/// # Panics
+/// If the file cannot be written.
+pub fn write_unsupported(path: &Path) {
+    let script = format!("#!/bin/sh\n[ \"$1\" = --version ] && echo 'nats-server: v{UNSUPPORTED_VERSION}'\n");
+    programs::script(path, &script);
+}
+
+fn pinned(version: &str, installed_by: &str) -> PathBuf {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit is in a workspace");
+    let path = workspace.join(format!(".tools/nats-server-{version}"));
+    assert!(path.is_file(), "{} is missing; `{installed_by}` installs it", path.display());
+    path
 }

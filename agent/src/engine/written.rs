@@ -40,7 +40,7 @@ fn logs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     Ok(streams.chain(groups.map(|group| group.path())).map(|log| log.join("msgs")).collect())
 }
 
-/// Derives the writer from the format of the index file. A server rewrites it every few minutes, whoever created the stream.
+/// Derives the writer from the format of the index file. A server rewrites it every few minutes for all streams.
 fn of_index(log: &Path) -> Option<Version> {
     let mut head = [0; 2];
     File::open(log.join("index.db")).ok()?.read_exact(&mut head).ok()?;

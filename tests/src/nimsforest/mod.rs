@@ -25,7 +25,7 @@ use crate::{nats, programs, stand_in};
 /// nats-server inside is of NimsForest's version, and it waits longer for JetStream than the real one does, whom a
 /// loaded machine would make start twice; both can be said otherwise in `variables`.
 pub fn program(path: &Path, variables: &[(&str, &str)]) {
-    let server = nats::between().display().to_string();
+    let server = nats::oldest_supported().display().to_string();
     let usual = [("STAND_IN_NATS_SERVER", &*server), ("STAND_IN_TIMEOUT", "100000")];
     let mut text = "#!/bin/sh\n".to_owned();
     for (name, value) in usual.iter().chain(variables) {
@@ -66,8 +66,12 @@ impl Forest {
     #[must_use]
     pub fn with(hosts: usize, variables: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().expect("a temp directory");
-        let forest =
-            Self { nodes: Vec::new(), lab: Lab::new(hosts).expect("hosts"), dir, server: nats::between() };
+        let forest = Self {
+            nodes: Vec::new(),
+            lab: Lab::new(hosts).expect("hosts"),
+            dir,
+            server: nats::oldest_supported(),
+        };
         forest.program("forest", variables);
         forest
     }

@@ -51,32 +51,29 @@ fn said_hung(node: &Node) -> bool {
 
 #[test]
 fn a_silent_engine_is_replaced_and_so_is_a_silent_witness() {
-    for server in nats::servers() {
-        let mut grove = node("grove-node-1", &server).config("hung_after: 2s").start();
-        grove.until_pass();
-        let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
-        process::signal(engine, Signal::STOP);
-        until_another(&grove, engine);
-        assert!(said_hung(&grove));
-        until_more(&publisher, 50);
-        grove.until_pass();
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).config("hung_after: 2s").start();
+    grove.until_pass();
+    let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
+    process::signal(engine, Signal::STOP);
+    until_another(&grove, engine);
+    assert!(said_hung(&grove));
+    until_more(&publisher, 50);
+    grove.until_pass();
 
-        let witness = |grove: &Node| {
-            let found = grove.processes().into_iter().find(|(_, line)| line.contains("witness.conf"));
-            found.map(|(pid, _)| pid)
-        };
-        let (engine, old) = (grove.engine_pid(), witness(&grove).unwrap());
-        process::signal(old, Signal::STOP);
-        until("another witness runs", || witness(&grove).filter(|pid| *pid != old));
-        grove.until_pass();
-        // A 2.9.10 may be deaf to the leader that came with the new witness, and is replaced for that alone.
-        let is_deaf = || grove.get("/events").unwrap().body.contains("it follows a leader");
-        assert!(grove.engine_pid() == engine || is_deaf(), "the engine was ended with its witness");
-        assert_eq!(grove.agent_pid(), agent);
-        all_are_there(&grove, publisher);
-        assert_eq!(grove.stop(), Some(0));
-        assert_eq!(grove.processes(), []);
-    }
+    let witness = |grove: &Node| {
+        let found = grove.processes().into_iter().find(|(_, line)| line.contains("witness.conf"));
+        found.map(|(pid, _)| pid)
+    };
+    let (engine, old) = (grove.engine_pid(), witness(&grove).unwrap());
+    process::signal(old, Signal::STOP);
+    until("another witness runs", || witness(&grove).filter(|pid| *pid != old));
+    grove.until_pass();
+    assert_eq!(grove.engine_pid(), engine, "the engine was ended with its witness");
+    assert_eq!(grove.agent_pid(), agent);
+    all_are_there(&grove, publisher);
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
 }
 
 /// The race that makes a server say so cannot be had on demand, so the line is written for it.
@@ -120,25 +117,24 @@ fn restart_replaces_an_engine_that_hears_nothing() {
 
 #[test]
 fn streams_come_back_once_a_full_disk_has_room() {
-    for server in nats::servers() {
-        // The disk of most machines: all is on it.
-        for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
-            let mut grove = node("grove-node-1", &server).prepare();
-            let disk = Disk::holding(&grove, dirs);
-            grove.start();
-            grove.until_pass();
-            let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
-            disk.fill_until_said(&grove);
-            assert_eq!(grove.engine_pid(), engine, "on a full disk another would fare no better");
-            disk.free();
-            until_another(&grove, engine);
-            assert!(said_hung(&grove));
-            until_more(&publisher, 50);
-            grove.until_pass();
-            assert_eq!(grove.agent_pid(), agent);
-            all_are_there(&grove, publisher);
-            assert_eq!(grove.stop(), Some(0));
-            assert_eq!(grove.processes(), []);
-        }
+    let server = nats::server();
+    // The disk of most machines: all is on it.
+    for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
+        let mut grove = node("grove-node-1", &server).prepare();
+        let disk = Disk::holding(&grove, dirs);
+        grove.start();
+        grove.until_pass();
+        let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
+        disk.fill_until_said(&grove);
+        assert_eq!(grove.engine_pid(), engine, "on a full disk another would fare no better");
+        disk.free();
+        until_another(&grove, engine);
+        assert!(said_hung(&grove));
+        until_more(&publisher, 50);
+        grove.until_pass();
+        assert_eq!(grove.agent_pid(), agent);
+        all_are_there(&grove, publisher);
+        assert_eq!(grove.stop(), Some(0));
+        assert_eq!(grove.processes(), []);
     }
 }

@@ -26,17 +26,13 @@ use forest_tests::{http, route};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Waits until it is clear that this node's engine was started anew only where it was of no use: one of 2.9 may be deaf to
-/// its leader, and its agent replaces it then.
+/// Waits until the node reports that its engine was never restarted.
 #[track_caller]
 fn until_went_on(node: &Node) {
     until_value(
-        &format!("no engine of {} ended without need", node.id),
-        || {
-            let needed = node.log().matches("was of no use, and was started anew").count();
-            (node.health()["engine"]["restarts"].as_u64(), u64::try_from(needed).ok())
-        },
-        |(restarts, needed)| restarts.is_some() && restarts == needed,
+        &format!("the engine of {} was not restarted", node.id),
+        || node.health()["engine"]["restarts"].as_u64(),
+        |restarts| *restarts == Some(0),
     );
 }
 
@@ -100,7 +96,7 @@ impl Forest {
     fn until_well(&self) {
         let count = self.nodes.len();
         let size = if count < 3 { count + 1 } else { count };
-        // An old server may take a minute to join: each has its own time.
+        // Each node gets its own timeout.
         for joined in 1..=count {
             until(&format!("{joined} of {count} follow a leader"), || {
                 let follows = |node: &&Node| node.check("nats:jetstream")["status"] == "pass";

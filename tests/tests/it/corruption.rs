@@ -25,7 +25,7 @@ fn ids(registry: &Path) -> Option<Vec<String>> {
 fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut nodes: Vec<Node> = (1..=4)
         .map(|n| node(&format!("grove-node-{n}"), &server).registry(&registry).impatient(5000).start())
         .collect();
@@ -95,7 +95,7 @@ fn made_binary() {
 
 #[test]
 fn without_a_good_copy_it_is_refused_and_left_alone() {
-    let mut grove = node("grove-node-1", &nats::servers()[0]).impatient(1000).prepare();
+    let mut grove = node("grove-node-1", &nats::server()).impatient(1000).prepare();
     fs::create_dir(grove.path("share")).unwrap();
     fs::write(&grove.registry, "{\"nodes\": ").unwrap();
     grove.start();

@@ -131,7 +131,7 @@ fn ignores_term() {
 #[test]
 fn floods_its_log() {
     // 100 MB, in lines, and then a server as it should be.
-    let server = nats::servers()[0].display().to_string();
+    let server = nats::server().display().to_string();
     let body = format!("yes 'the same line over and over' | head -c 100000000\nexec {server} \"$@\"");
     let (node, engine) = grove(|path| script(path, &body));
     let agent = node.agent_pid();
@@ -150,7 +150,7 @@ fn floods_its_log() {
 
 #[test]
 fn port_taken() {
-    let mut grove = node("grove-node-1", &nats::servers()[0]).prepare();
+    let mut grove = node("grove-node-1", &nats::server()).prepare();
     let holder = TcpListener::bind((grove.ip, 4222)).unwrap();
     grove.start();
     let check = grove.until_reason("engine:process", "engine_port_taken");
@@ -164,7 +164,7 @@ fn port_taken() {
 
 #[test]
 fn another_server_at_the_monitoring_port_is_not_taken_for_ours() {
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     let mut command = std::process::Command::new(&server);
     command.args(["-a", &grove.ip.to_string(), "-p", "4999", "-m", "8222", "--name", "stranger"]);

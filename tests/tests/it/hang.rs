@@ -13,7 +13,7 @@ fn health_answers_while_the_registry_hangs_and_all_heals() {
     let backing = tempfile::tempdir().unwrap();
     let mountpoint = tempfile::tempdir().unwrap();
     let fs_ = HangFs::mount(backing.path(), mountpoint.path()).unwrap();
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let registry = mountpoint.path().join("registry.json");
     let mut grove = node("grove-node-1", &server).registry(&registry).start();
     grove.until_pass();

@@ -53,7 +53,7 @@ fn clear(path: &Path) {
 
 /// A node that is well, and its engine.
 fn well() -> (Node, u32) {
-    let grove = node("grove-node-1", &nats::servers()[0]).start();
+    let grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let engine = grove.engine_pid();
     (grove, engine)
@@ -127,7 +127,7 @@ fn an_engine_that_dies_meanwhile() {
 fn entries_by_the_thousand() {
     let (mut grove, engine) = well();
     // An address where nobody listens.
-    let other = node("other", &nats::servers()[0]).prepare();
+    let other = node("other", &nats::server()).prepare();
     let good = fs::read(&grove.registry).unwrap();
     let mut registry: Value = serde_json::from_slice(&good).unwrap();
     let entry = |id: String, port: usize| json!({"id": id, "ip": other.ip.to_string(), "metadata": {"cluster_port": port.to_string()}});

@@ -18,27 +18,26 @@ use sha2::{Digest as _, Sha256};
 use crate::schema::check;
 
 #[test]
-fn a_node_converges_with_every_server_there_is() {
-    for server in nats::servers() {
-        let mut grove = node("grove-node-1", &server).start();
-        let ready = |health: &Value| health["status"] == "pass" && health["step"] == "ready";
-        let health = until_value("it is ready", || grove.health(), ready);
-        assert_eq!(health["engine"]["kind"], "nats-server");
-        assert!(server.display().to_string().contains("debian") || health["engine"]["version"] == "2.15.1");
-        let registry = fs::read_to_string(&grove.registry).unwrap();
-        assert!(registry.contains("\"grove-node-1\"") && registry.contains(&grove.ip.to_string()));
-        let varz = http::get((grove.ip, 8222).into(), "/varz").unwrap().json();
-        assert_eq!(varz["server_name"], "grove-node-1");
-        grove.until_code("/readyz", 200);
-        grove.until_code("/livez", 200);
-        assert!(!grove.get("/events").unwrap().json()["events"].as_array().unwrap().is_empty());
-        assert!(grove.get("/health").unwrap().head.contains("application/health+json"));
-        assert_eq!(grove.get("/nonsense").unwrap().code, 404);
-        grove.until_succeeds(&["status"]);
-        grove.until_succeeds(&["check"]);
-        assert_eq!(grove.stop(), Some(0));
-        assert_eq!(grove.processes(), []);
-    }
+fn single_node_converges() {
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).start();
+    let ready = |health: &Value| health["status"] == "pass" && health["step"] == "ready";
+    let health = until_value("it is ready", || grove.health(), ready);
+    assert_eq!(health["engine"]["kind"], "nats-server");
+    assert_eq!(health["engine"]["version"], nats::NEWEST_VERSION);
+    let registry = fs::read_to_string(&grove.registry).unwrap();
+    assert!(registry.contains("\"grove-node-1\"") && registry.contains(&grove.ip.to_string()));
+    let varz = http::get((grove.ip, 8222).into(), "/varz").unwrap().json();
+    assert_eq!(varz["server_name"], "grove-node-1");
+    grove.until_code("/readyz", 200);
+    grove.until_code("/livez", 200);
+    assert!(!grove.get("/events").unwrap().json()["events"].as_array().unwrap().is_empty());
+    assert!(grove.get("/health").unwrap().head.contains("application/health+json"));
+    assert_eq!(grove.get("/nonsense").unwrap().code, 404);
+    grove.until_succeeds(&["status"]);
+    grove.until_succeeds(&["check"]);
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
 }
 
 /// As in a container: the first agent makes the id that counts instead.
@@ -61,7 +60,7 @@ fn on_a_machine_without_an_id_an_agent_is_known_to_its_own_commands() {
 
 #[test]
 fn an_agent_killed_with_9_leaves_its_engine_to_the_next() {
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     grove.until_pass();
     let engine = grove.engine_pid();
@@ -88,7 +87,7 @@ fn an_agent_killed_with_9_leaves_its_engine_to_the_next() {
 
 #[test]
 fn hup_puts_a_newer_agent_in_place_and_the_engine_does_not_notice() {
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     // The agent runs from a file of its own, so that a newer one can be put in its place.
     let binary = grove.path("forest-agent");
@@ -118,8 +117,8 @@ fn hup_puts_a_newer_agent_in_place_and_the_engine_does_not_notice() {
 
 #[test]
 fn newer_programs_are_fetched_and_gone_over_to() {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { panic!("two versions are needed: run make tools") };
+    let new = &nats::server();
+    let old = &nats::oldest_supported();
     let sha256 = |path: &Path| {
         let digest = Sha256::digest(fs::read(path).unwrap());
         digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
@@ -158,6 +157,11 @@ fn newer_programs_are_fetched_and_gone_over_to() {
     let wrong = ["--agent", &new_engine, "--agent-sha256", &new_engine_sha256];
     assert_eq!(upgrade(&wrong).1["error"]["reason"], "agent_start");
     assert_eq!(sha256(&agent), sha256(&agent_binary()));
+    let unsupported = grove.path("unsupported");
+    nats::write_unsupported(&unsupported);
+    let refused = upgrade(&["--engine", &url(&unsupported), "--engine-sha256", &sha256(&unsupported)]).1;
+    assert_eq!(refused["error"]["reason"], "engine_unsupported", "{refused:#}");
+    assert_eq!(sha256(&engine), sha256(old));
     let (code, told) = upgrade(&agent_args);
     assert_eq!(code, Some(0), "{told:#}");
     check("upgrade", &told);
@@ -207,7 +211,7 @@ fn a_term_close_to_a_hup_always_ends_the_agent_and_its_engine() {
 
 #[test]
 fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     let binary = grove.path("forest-agent");
     programs::copy(&agent_binary(), &binary);
@@ -232,7 +236,7 @@ fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
 
 #[test]
 fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
-    let server = nats::servers().remove(0);
+    let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     grove.until_pass();
     let second = grove.run(&["run"]);

@@ -35,7 +35,7 @@ fn grove(fault: &str) -> Option<(Node, [Port; 2])> {
     let config = config.replace(&format!("{}:8222", grove.ip), &format!("[::]:{monitor}"));
     let config = config.replace(&format!("{}:6222", grove.ip), &format!("[::]:{cluster}"));
     let listen = format!("{{ client: \"{ip}:4223\", cluster: \"{ip}:6223\" }}", ip = grove.ip);
-    let witness = nats::between().display().to_string();
+    let witness = nats::oldest_supported().display().to_string();
     let config = format!("{config}witness: {{ binary: {witness}, listen: {listen} }}\n");
     fs::write(grove.path("agent.yaml"), config).unwrap();
     grove.start();

@@ -28,7 +28,7 @@ impl Server {
         let (dir, port) = (tempfile::tempdir().unwrap(), ports::claim());
         let (at, config) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
         std::fs::write(&config, format!("listen: \"{at}\"\nmax_connections: {clients}\n")).unwrap();
-        let command = Command::new(nats::between()).args(["-c".as_ref(), config.as_os_str()]);
+        let command = Command::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
         Self { at, _own: (Running::start(&command, &dir.path().join("log")).unwrap(), port, dir) }
     }
 }

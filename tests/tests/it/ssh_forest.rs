@@ -42,7 +42,7 @@ fn run(machines: &Machines, line: &str) -> Said {
 /// With the agent of this build, and the older of the servers.
 fn planting(machines: &Machines, line: &str) -> Command {
     let mut command = words(machines, line);
-    command.arg("--agent-binary").arg(agent()).arg("--engine-binary").arg(&nats::servers()[1]);
+    command.arg("--agent-binary").arg(agent()).arg("--engine-binary").arg(nats::oldest_supported());
     command
 }
 

@@ -13,14 +13,7 @@ use serde_json::Value;
 
 pub(crate) const MESSAGES: u64 = 400;
 
-/// The newest server, and the oldest.
-pub(crate) fn newest_and_oldest() -> (PathBuf, PathBuf) {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { panic!("two versions are needed: run make tools") };
-    (new.clone(), old.clone())
-}
-
-/// A stream as servers before 2.10 cannot read it, and messages in it.
+/// Creates the compressed stream `orders` and publishes [`MESSAGES`] messages to it.
 pub(crate) fn compressed(client: &Client, replicas: usize) {
     client.run(|js| async move {
         let config = stream::Config {
@@ -49,7 +42,7 @@ fn told(grove: &Node, args: &[&str]) -> (Option<i32>, Value) {
 
 fn names_both(text: &Value) {
     let text = text.as_str().unwrap();
-    assert!(text.contains("2.15.1") && text.contains("2.9.10"), "{text}");
+    assert!(text.contains(nats::NEWEST_VERSION) && text.contains(nats::OLDEST_SUPPORTED_VERSION), "{text}");
 }
 
 /// A node whose engine is a file of its own, with messages in its store.
@@ -66,7 +59,8 @@ fn planted(new: &Path) -> (Node, PathBuf, Client) {
 
 #[test]
 fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_newer_is_back() {
-    let (new, old) = newest_and_oldest();
+    let new = nats::server();
+    let old = nats::oldest_supported();
     let (mut grove, engine, client) = planted(&new);
     until("the entry tells who wrote the store", || {
         fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
@@ -105,16 +99,80 @@ fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_ne
 }
 
 #[test]
-fn a_witness_too_old_to_found_a_group_with_the_engine_is_named_before_anything_is_founded() {
-    let (new, old) = newest_and_oldest();
-    let witness = tempfile::tempdir().unwrap();
-    let witness = witness.path().join("witness");
-    programs::copy(&old, &witness);
+fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = dir.path().join("nats-server");
+    nats::write_unsupported(&engine);
+    let mut grove = node("grove-node-1", &engine).start();
+    let agent = grove.agent_pid();
+
+    let check = grove.until_reason("engine:process", "engine_unsupported");
+    assert_explains_unsupported(&check["output"]);
+
+    programs::copy(&nats::server(), &engine);
+    grove.until_pass();
+    assert_eq!(grove.agent_pid(), agent);
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let witness = dir.path().join("witness");
+    nats::write_unsupported(&witness);
     let config = format!("witness: {{ binary: {} }}", witness.display());
-    let mut grove = node("grove-node-1", &new).config(&config).start();
-    let check = grove.until_reason("engine:process", "engine_versions_apart");
-    names_both(&check["output"]);
-    programs::copy(&new, &witness);
+    let mut grove = node("grove-node-1", &nats::server()).config(&config).start();
+
+    let check = grove.until_reason("nats:jetstream", "engine_unsupported");
+    assert_explains_unsupported(&check["output"]);
+
+    programs::copy(&nats::server(), &witness);
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = dir.path().join("nats-server");
+    nats::write_unsupported(&old);
+    let nimsforest = dir.path().join("forest");
+    let build_info = format!("dep\tgithub.com/nats-io/nats-server/v2\tv{}\t", nats::UNSUPPORTED_VERSION);
+    programs::script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
+    let old_witness = format!("witness: {{ binary: {} }}", old.display());
+
+    for builder in [
+        node("grove-node-1", &old),
+        node("grove-node-1", &nats::server()).config(&old_witness),
+        node("grove-node-1", &nimsforest).kind("nimsforest"),
+    ] {
+        let (code, report) = told(&builder.prepare(), &["check", "--json"]);
+        assert_eq!(code, Some(1), "{report:#}");
+        let steps = report["steps"].as_array().unwrap();
+        let engine = steps.iter().find(|step| step["name"] == "engine").unwrap();
+        assert_eq!(engine["reason"], "engine_unsupported", "{report:#}");
+        assert_explains_unsupported(&engine["detail"]);
+    }
+}
+
+#[test]
+fn agent_install_refuses_an_unsupported_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = dir.path().join("nats-server");
+    nats::write_unsupported(&engine);
+    let grove = node("grove-node-1", &engine).prepare();
+
+    let (code, result) = told(&grove, &["install", "--json"]);
+
+    assert_eq!(code, Some(1), "{result:#}");
+    assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&result["error"]["message"]);
+}
+
+/// Asserts that a message names the fake server's version and says where to get a current one.
+#[track_caller]
+pub(crate) fn assert_explains_unsupported(message: &Value) {
+    let message = message.as_str().unwrap();
+    assert!(message.contains(nats::UNSUPPORTED_VERSION), "{message}");
+    assert!(message.contains("https://github.com/nats-io/nats-server/releases"), "{message}");
 }

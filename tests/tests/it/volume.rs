@@ -29,39 +29,38 @@ pub(crate) fn messages(node: &Node, stream: &'static str) -> u64 {
 
 #[test]
 fn nothing_is_started_below_the_mountpoint_of_an_absent_volume() {
-    for server in nats::servers() {
-        let mut grove = node("grove-node-1", &server).prepare();
-        let data = grove.path("jetstream");
-        let volume = Volume::new(&data).unwrap();
-        grove.start();
-        grove.until_pass();
-        furnish(&grove, "ORDERS");
-        assert_eq!(grove.stop(), Some(0));
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).prepare();
+    let data = grove.path("jetstream");
+    let volume = Volume::new(&data).unwrap();
+    grove.start();
+    grove.until_pass();
+    furnish(&grove, "ORDERS");
+    assert_eq!(grove.stop(), Some(0));
 
-        volume.unmount().unwrap();
-        grove.start();
-        let check = grove.until_reason("engine:process", "store_missing");
-        let output = check["output"].as_str().unwrap();
-        assert!(output.contains(&data.display().to_string()) && output.contains("mounted"), "{output}");
-        let outlook = String::from_utf8(grove.run(&["check", "--json"]).stdout).unwrap();
-        assert!(outlook.contains("store_missing"), "{outlook}");
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "nothing was begun there");
-        volume.mount().unwrap();
-        grove.until_pass();
-        assert_eq!(messages(&grove, "ORDERS"), 1);
+    volume.unmount().unwrap();
+    grove.start();
+    let check = grove.until_reason("engine:process", "store_missing");
+    let output = check["output"].as_str().unwrap();
+    assert!(output.contains(&data.display().to_string()) && output.contains("mounted"), "{output}");
+    let outlook = String::from_utf8(grove.run(&["check", "--json"]).stdout).unwrap();
+    assert!(outlook.contains("store_missing"), "{outlook}");
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "nothing was begun there");
+    volume.mount().unwrap();
+    grove.until_pass();
+    assert_eq!(messages(&grove, "ORDERS"), 1);
 
-        // It goes away below a server that runs, which then ends: no other is started in its place.
-        let engine = grove.engine_pid();
-        volume.unmount().unwrap();
-        process::signal(engine, Signal::KILL);
-        grove.until_reason("engine:process", "store_missing");
-        until("it has ended", || (!process::runs(engine)).then_some(()));
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
-        volume.mount().unwrap();
-        grove.until_pass();
-        assert_eq!(messages(&grove, "ORDERS"), 1);
-        assert_eq!(grove.stop(), Some(0));
-    }
+    // It goes away below a server that runs, which then ends: no other is started in its place.
+    let engine = grove.engine_pid();
+    volume.unmount().unwrap();
+    process::signal(engine, Signal::KILL);
+    grove.until_reason("engine:process", "store_missing");
+    until("it has ended", || (!process::runs(engine)).then_some(()));
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
+    volume.mount().unwrap();
+    grove.until_pass();
+    assert_eq!(messages(&grove, "ORDERS"), 1);
+    assert_eq!(grove.stop(), Some(0));
 }
 
 #[test]

@@ -3,15 +3,14 @@
 //! round its seed: `FOREST_CHAOS=long` plays many, `FOREST_CHAOS_SEED` begins at a given one.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_agent::testing::jetstream::version::is_before_2_10;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
-use forest_tests::{bounded, nats, process, wait};
+use forest_tests::{nats, process, wait};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
@@ -19,26 +18,15 @@ use rustix::process::Signal;
 use super::Forest;
 use super::growth::{config, raise};
 
-/// Plays `short` rounds, or `long` where that is asked for; versions of the server take turns.
-pub(crate) fn rounds(what: &str, counts: (u64, u64), round: impl FnMut(u64, &Path) -> String) {
-    rounds_with(what, counts, &nats::servers(), round);
-}
-
-/// The same, with these servers in turn.
-pub(crate) fn rounds_with(
-    what: &str,
-    (short, long): (u64, u64),
-    servers: &[PathBuf],
-    mut round: impl FnMut(u64, &Path) -> String,
-) {
+/// Runs `short` rounds, or `long` if `FOREST_CHAOS=long` is set. Each round gets its seed and the newest nats-server.
+pub(crate) fn rounds(what: &str, (short, long): (u64, u64), mut round: impl FnMut(u64, &Path) -> String) {
+    let server = nats::server();
     let setting = |name: &str| std::env::var(name).unwrap_or_default();
     let first = setting("FOREST_CHAOS_SEED").parse().unwrap_or(1);
     for seed in first..first + wait::rounds(short, long) {
-        let server = &servers[usize::try_from(seed).unwrap() % servers.len()];
-        let name = server.file_name().unwrap().to_string_lossy().into_owned();
-        println!("chaos: {what}, round {seed} with {name} begins");
-        let told = round(seed, server);
-        println!("chaos: {what}, round {seed} with {name}: {told}");
+        println!("chaos: {what}, round {seed} begins");
+        let told = round(seed, &server);
+        println!("chaos: {what}, round {seed}: {told}");
     }
 }
 
@@ -121,17 +109,14 @@ fn killed(victim: Victim) {
         }
         forest.until_well();
         let mut publishers = vec![("orders", publisher)];
-        // Of what is replicated nothing may be lost either. Servers of 2.9 do lose some when they are killed, without
-        // any agent too: of a stream whose replicas were raised much, and of one made with three a little.
-        if !is_old(server) {
-            until("a stream of three replicas is made", || {
-                client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
-            });
-            raise(&client, &["orders"], 3);
-            publishers.push(("copies", Publisher::start(forest.clients(), "copies.new")));
-            hurt(&mut forest, 2);
-            forest.until_well();
-        }
+        // Of what is replicated nothing may be lost either.
+        until("a stream of three replicas is made", || {
+            client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
+        });
+        raise(&client, &["orders"], 3);
+        publishers.push(("copies", Publisher::start(forest.clients(), "copies.new")));
+        hurt(&mut forest, 2);
+        forest.until_well();
         let (mut count, mut gap) = (0, Duration::ZERO);
         for (name, publisher) in publishers {
             until(&format!("{name} takes messages"), || (publisher.count() > 100).then_some(()));
@@ -146,15 +131,6 @@ fn killed(victim: Victim) {
         forest.stop();
         format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
     });
-}
-
-/// A server of 2.9 or before it.
-fn is_old(server: &Path) -> bool {
-    let asked = bounded::output(std::process::Command::new(server).arg("--version"));
-    let said = String::from_utf8_lossy(&asked.stdout).into_owned();
-    let version =
-        said.trim().strip_prefix("nats-server: v").unwrap_or_else(|| panic!("no version: {said:?}"));
-    is_before_2_10(version)
 }
 
 /// Kills; agents are started again, as systemd does. Says of which node.

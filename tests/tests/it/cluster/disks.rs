@@ -12,7 +12,6 @@ use super::Forest;
 
 #[test]
 fn one_engine_after_the_other_is_started_anew_once_there_is_room() {
-    // 2.9 may stall a replicated stream without a sign that could be seen from outside.
     let server = nats::server();
     let mut forest = Forest::new(&server);
     let mut disks = Vec::new();

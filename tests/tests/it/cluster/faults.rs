@@ -1,7 +1,6 @@
 //! What befalls a forest: many nodes at once, nodes that are away, rebuilt, killed, and a share that is away.
 
 use std::fs;
-use std::path::Path;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
@@ -48,85 +47,67 @@ fn what_a_command_asks_for_is_begun_long_before_the_next_pass() {
 
 #[test]
 fn joiners_wait_for_the_founder_that_is_away() {
-    for server in nats::servers() {
-        let mut forest = Forest::grown(&server, 1);
-        assert_eq!(forest.nodes[0].stop(), Some(0));
-        forest.plant();
-        forest.plant();
-        for node in &forest.nodes[1..] {
-            let check = node.until_reason("engine:process", "waits_for_founder");
-            assert!(check["output"].as_str().unwrap().contains("grove-node-1"), "{check:#}");
-        }
-        forest.nodes[0].start();
-        forest.until_well();
-        forest.stop();
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 1);
+    assert_eq!(forest.nodes[0].stop(), Some(0));
+    forest.plant();
+    forest.plant();
+    for node in &forest.nodes[1..] {
+        let check = node.until_reason("engine:process", "waits_for_founder");
+        assert!(check["output"].as_str().unwrap().contains("grove-node-1"), "{check:#}");
     }
+    forest.nodes[0].start();
+    forest.until_well();
+    forest.stop();
 }
 
 #[test]
 fn a_founder_rebuilt_empty_joins_its_own_forest() {
-    for server in nats::servers() {
-        let mut forest = Forest::grown(&server, 3);
-        assert_eq!(forest.nodes[0].stop(), Some(0));
-        for dir in ["state", "run", "jetstream"] {
-            fs::remove_dir_all(forest.nodes[0].path(dir)).unwrap();
-        }
-        forest.nodes[0].start();
-        forest.until_well();
-        forest.nodes[1..].iter().for_each(until_went_on);
-        forest.stop();
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 3);
+    assert_eq!(forest.nodes[0].stop(), Some(0));
+    for dir in ["state", "run", "jetstream"] {
+        fs::remove_dir_all(forest.nodes[0].path(dir)).unwrap();
     }
-}
-
-/// Is it Debian's?
-fn is_old(server: &Path) -> bool {
-    server.to_string_lossy().contains("debian")
+    forest.nodes[0].start();
+    forest.until_well();
+    forest.nodes[1..].iter().for_each(until_went_on);
+    forest.stop();
 }
 
 #[test]
 fn all_come_back_while_the_share_is_away() {
-    for server in nats::servers() {
-        for count in [1, 3] {
-            let mut forest = Forest::grown(&server, count);
-            // One that was stopped before would miss a witness that has gone since.
-            until("all keep the record as it is now", || {
-                let shared = fs::read(forest.share.path().join("share/secrets/grove.json")).ok()?;
-                let keeps =
-                    |node: &Node| fs::read(node.path("state/secrets.json")).is_ok_and(|kept| kept == shared);
-                forest.nodes.iter().all(keeps).then_some(())
-            });
-            forest.stop();
-            let (share, aside) = (forest.share.path().join("share"), forest.share.path().join("aside"));
-            // A file, so that nothing can be made where the share stood; swapped at one stroke, so that there is no
-            // moment in which something could.
-            fs::write(&aside, "").unwrap();
-            let swap = || renameat_with(CWD, &share, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
-            swap();
-            forest.nodes.iter_mut().for_each(Node::start);
-            for node in &forest.nodes {
-                let size = if count < 3 { count + 1 } else { count };
-                // Servers of 2.9 may count the witness of before again after a restart of all; it goes when the record
-                // that it has no place can be read.
-                let ghosts = usize::from(is_old(&server) && count >= 3);
-                let is_back = |check: &Value| {
-                    let output = check["output"].as_str().unwrap_or_default();
-                    let counted = &check["observedValue"];
-                    let of_a_ghost =
-                        check["reason"] == "member_not_current" && output.contains("not current: w-");
-                    (*counted == size || *counted == size + ghosts)
-                        && (check["status"] == "pass" || (ghosts > 0 && of_a_ghost))
-                };
-                until_value(
-                    &format!("{} has a meta leader again", node.id),
-                    || node.check("nats:jetstream"),
-                    is_back,
-                );
-                assert_ne!(node.check("registry:entry")["status"], "pass");
-            }
-            swap();
-            forest.until_well();
-            forest.stop();
+    let server = nats::server();
+    for count in [1, 3] {
+        let mut forest = Forest::grown(&server, count);
+        // One that was stopped before would miss a witness that has gone since.
+        until("all keep the record as it is now", || {
+            let shared = fs::read(forest.share.path().join("share/secrets/grove.json")).ok()?;
+            let keeps =
+                |node: &Node| fs::read(node.path("state/secrets.json")).is_ok_and(|kept| kept == shared);
+            forest.nodes.iter().all(keeps).then_some(())
+        });
+        forest.stop();
+        let (share, aside) = (forest.share.path().join("share"), forest.share.path().join("aside"));
+        // A file, so that nothing can be made where the share stood; swapped at one stroke, so that there is no
+        // moment in which something could.
+        fs::write(&aside, "").unwrap();
+        let swap = || renameat_with(CWD, &share, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
+        swap();
+        forest.nodes.iter_mut().for_each(Node::start);
+        for node in &forest.nodes {
+            let size = if count < 3 { count + 1 } else { count };
+            let is_back = |check: &Value| check["observedValue"] == size && check["status"] == "pass";
+            until_value(
+                &format!("{} has a meta leader again", node.id),
+                || node.check("nats:jetstream"),
+                is_back,
+            );
+            assert_ne!(node.check("registry:entry")["status"], "pass");
         }
+        swap();
+        forest.until_well();
+        forest.stop();
     }
 }
 
@@ -208,60 +189,23 @@ fn any_node_tells_of_all_and_names_the_silent() {
 }
 
 #[test]
-fn a_server_that_was_reloaded_hears_a_leader_that_comes_later() {
-    // Of the old version if it is there: the new one has no such trouble.
-    let server = nats::servers().pop().unwrap();
-    let mut forest = Forest::grown(&server, 3);
-    let reloads = |node: &Node| {
-        let log = fs::read_to_string(node.path("state/log/engine.log")).unwrap();
-        log.matches("Reloaded server configuration").count()
-    };
-    let mut replaced = 0;
-    // Which of them leads afterwards is up to them; only one that was started anew is of interest.
-    for _ in 0..4 {
-        let [first, second, reloaded] = forest.engine_pids()[..] else { panic!("three nodes") };
-        let before = reloads(&forest.nodes[2]);
-        process::signal(reloaded, Signal::HUP);
-        until("the server is reloaded", || (reloads(&forest.nodes[2]) > before).then_some(()));
-        for pid in [first, second] {
-            process::signal(pid, Signal::KILL);
-        }
-        forest.until_restarted(&[(0, first), (1, second)]);
-        forest.until_well();
-        // Once in a hundred times no reload helps, and it is replaced; if none ever did, that would come again.
-        let went_on = forest.nodes[2].engine_pid() == reloaded;
-        replaced += usize::from(!went_on);
-        assert!(replaced < 2, "it does not hear the leader, however often it is reloaded");
-        if went_on && forest.leader() != "grove-node-3" {
-            break;
-        }
-    }
-    forest.stop();
-}
-
-#[test]
 fn a_witness_of_before_that_nobody_remembers_the_name_of_is_taken_out() {
-    for server in nats::servers() {
-        let mut forest = Forest::grown(&server, 3);
-        // One that has been in the group, and dies with all that knew it. A name that was taken out is not let in.
-        let founder = forest.record()["founder"].as_str().unwrap().to_owned();
-        let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
-        let mut ghost = forest.start_server(&format!("w-{}-1", other.id));
-        for node in &forest.nodes {
-            until_value(
-                "it is counted",
-                || node.check("nats:jetstream"),
-                |check| check["observedValue"] == 4,
-            );
-        }
-        let engines = forest.engine_pids();
-        for pid in &engines {
-            process::signal(*pid, Signal::KILL);
-        }
-        ghost.kill().unwrap();
-        ghost.wait().unwrap();
-        forest.until_restarted(&engines.into_iter().enumerate().collect::<Vec<_>>());
-        forest.until_well();
-        forest.stop();
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 3);
+    // One that has been in the group, and dies with all that knew it. A name that was taken out is not let in.
+    let founder = forest.record()["founder"].as_str().unwrap().to_owned();
+    let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
+    let mut ghost = forest.start_server(&format!("w-{}-1", other.id));
+    for node in &forest.nodes {
+        until_value("it is counted", || node.check("nats:jetstream"), |check| check["observedValue"] == 4);
     }
+    let engines = forest.engine_pids();
+    for pid in &engines {
+        process::signal(*pid, Signal::KILL);
+    }
+    ghost.kill().unwrap();
+    ghost.wait().unwrap();
+    forest.until_restarted(&engines.into_iter().enumerate().collect::<Vec<_>>());
+    forest.until_well();
+    forest.stop();
 }

@@ -34,17 +34,16 @@ fn has_fallen_back(forest: &Forest) -> bool {
 
 #[test]
 fn three_that_come_in_time_never_have_a_witness() {
-    for server in nats::servers() {
-        // On a machine that stands still for seconds they do not.
-        let mut forest = until("three come in time", || {
-            let forest = announced(&server, 3);
-            forest.until_well();
-            (!has_fallen_back(&forest)).then_some(forest)
-        });
-        assert_eq!(forest.record()["witness_epoch"], 0);
-        assert!(!forest.secrets().is_pairing);
-        forest.stop();
-    }
+    let server = nats::server();
+    // On a machine that stands still for seconds they do not.
+    let mut forest = until("three come in time", || {
+        let forest = announced(&server, 3);
+        forest.until_well();
+        (!has_fallen_back(&forest)).then_some(forest)
+    });
+    assert_eq!(forest.record()["witness_epoch"], 0);
+    assert!(!forest.secrets().is_pairing);
+    forest.stop();
 }
 
 #[test]

@@ -14,7 +14,6 @@ use forest_tests::wait::until;
 use futures::StreamExt;
 
 use super::{Forest, until_went_on};
-use crate::versions::newest_and_oldest;
 
 pub(super) fn config(name: &str, replicas: usize) -> stream::Config {
     stream::Config {
@@ -27,68 +26,66 @@ pub(super) fn config(name: &str, replicas: usize) -> stream::Config {
 
 #[test]
 fn one_to_three_to_five_under_a_steady_publisher() {
-    for server in nats::servers() {
-        let mut forest = Forest::grown(&server, 1);
-        let client = Client::connect(&forest.clients());
-        client.run(|js| async move {
-            make(&js, config("orders", 1)).await;
-            // The bucket by hand: the client asks for more than an old server tells before it makes one.
-            let bucket = stream::Config {
-                subjects: vec!["$KV.settings.>".to_owned()],
-                max_messages_per_subject: 5,
-                allow_rollup: true,
-                deny_delete: true,
-                allow_direct: true,
-                discard: stream::DiscardPolicy::New,
-                ..config("KV_settings", 1)
-            };
-            make(&js, bucket).await;
-            let settings = js.get_key_value("settings").await.unwrap();
-            settings.put("colour", "green".into()).await.unwrap();
-            let retention = stream::RetentionPolicy::WorkQueue;
-            let queue = make(&js, stream::Config { retention, ..config("jobs", 1) }).await;
-            let durable =
-                consumer::pull::Config { durable_name: Some("worker".to_owned()), ..Default::default() };
-            let worker = queue.create_consumer(durable).await.unwrap();
-            for number in 1..=20 {
-                js.publish("jobs.x", number.to_string().into()).await.unwrap().await.unwrap();
-            }
-            take(&worker, 1..=8).await;
-        });
-        let publisher = Publisher::start(forest.clients(), "orders.new");
-        let reader = Reader::start(forest.clients(), "orders");
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 1);
+    let client = Client::connect(&forest.clients());
+    client.run(|js| async move {
+        make(&js, config("orders", 1)).await;
+        let bucket = stream::Config {
+            subjects: vec!["$KV.settings.>".to_owned()],
+            max_messages_per_subject: 5,
+            allow_rollup: true,
+            deny_delete: true,
+            allow_direct: true,
+            discard: stream::DiscardPolicy::New,
+            ..config("KV_settings", 1)
+        };
+        make(&js, bucket).await;
+        let settings = js.get_key_value("settings").await.unwrap();
+        settings.put("colour", "green".into()).await.unwrap();
+        let retention = stream::RetentionPolicy::WorkQueue;
+        let queue = make(&js, stream::Config { retention, ..config("jobs", 1) }).await;
+        let durable =
+            consumer::pull::Config { durable_name: Some("worker".to_owned()), ..Default::default() };
+        let worker = queue.create_consumer(durable).await.unwrap();
+        for number in 1..=20 {
+            js.publish("jobs.x", number.to_string().into()).await.unwrap().await.unwrap();
+        }
+        take(&worker, 1..=8).await;
+    });
+    let publisher = Publisher::start(forest.clients(), "orders.new");
+    let reader = Reader::start(forest.clients(), "orders");
 
-        forest.plant();
-        forest.until_well();
-        forest.plant();
-        forest.until_well();
-        raise(&client, &["orders", "KV_settings", "jobs"], 3);
-        forest.plant();
-        forest.plant();
-        forest.until_well();
+    forest.plant();
+    forest.until_well();
+    forest.plant();
+    forest.until_well();
+    raise(&client, &["orders", "KV_settings", "jobs"], 3);
+    forest.plant();
+    forest.plant();
+    forest.until_well();
 
-        let published = publisher.stop();
-        until("the reader has taken all", || (reader.missing(&published.acknowledged) == 0).then_some(()));
-        reader.stop();
-        forest.nodes.iter().for_each(until_went_on);
-        let kept = client.run(|js| async move {
-            let worker = js.get_stream("jobs").await.unwrap().get_consumer("worker").await.unwrap();
-            take(&worker, 9..=20).await;
-            let settings = js.get_key_value("settings").await.unwrap();
-            assert_eq!(settings.get("colour").await.unwrap().unwrap(), "green");
-            numbers(&js, "orders").await
-        });
-        let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-        assert_eq!(lost, [&0; 0], "acknowledged and gone");
-        assert!(published.acknowledged.len() > 100);
-        println!(
-            "{}: {} acknowledged, longest gap {:?}",
-            server.display(),
-            published.acknowledged.len(),
-            published.longest_gap
-        );
-        forest.stop();
-    }
+    let published = publisher.stop();
+    until("the reader has taken all", || (reader.missing(&published.acknowledged) == 0).then_some(()));
+    reader.stop();
+    forest.nodes.iter().for_each(until_went_on);
+    let kept = client.run(|js| async move {
+        let worker = js.get_stream("jobs").await.unwrap().get_consumer("worker").await.unwrap();
+        take(&worker, 9..=20).await;
+        let settings = js.get_key_value("settings").await.unwrap();
+        assert_eq!(settings.get("colour").await.unwrap().unwrap(), "green");
+        numbers(&js, "orders").await
+    });
+    let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+    assert_eq!(lost, [&0; 0], "acknowledged and gone");
+    assert!(published.acknowledged.len() > 100);
+    println!(
+        "{}: {} acknowledged, longest gap {:?}",
+        server.display(),
+        published.acknowledged.len(),
+        published.longest_gap
+    );
+    forest.stop();
 }
 
 /// Gives streams more replicas, and waits until all of them are current.
@@ -99,7 +96,7 @@ pub(super) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
                 let mut stream = js.get_stream(name).await.ok()?;
                 let config = stream.cached_info().config.clone();
                 if config.num_replicas != replicas {
-                    // An old server may answer 503 to an update that took effect; what it is then says.
+                    // The update can time out although it took effect, so the state is read back.
                     let _ = js.update_stream(stream::Config { num_replicas: replicas, ..config }).await;
                 }
                 let others = stream.info().await.ok()?.cluster.clone()?.replicas;
@@ -123,37 +120,36 @@ pub(super) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::Ran
 
 #[test]
 fn no_stream_ever_lands_on_the_witness() {
-    for server in nats::servers() {
-        let mut forest = Forest::grown(&server, 1);
-        for nodes in 1..=3 {
-            if nodes > 1 {
-                forest.plant();
-                forest.until_well();
-            }
-            let client = Client::connect(&forest.clients()[..1]);
-            for replicas in 1..=3 {
-                let name = format!("s{nodes}x{replicas}");
-                if replicas > nodes {
-                    let refused = client.run(|js| async move {
-                        loop {
-                            match js.create_stream(config(&name, replicas)).await {
-                                // A client's patience that has ended tells nothing.
-                                Err(err) if err.kind() == CreateStreamErrorKind::TimedOut => {}
-                                made => return format!("{:?}", made.unwrap_err()),
-                            }
-                        }
-                    });
-                    assert!(refused.contains("no suitable peers"), "R{replicas} on {nodes} nodes: {refused}");
-                    continue;
-                }
-                let made = client.run(|js| async move { make(&js, config(&name, replicas)).await });
-                let cluster = made.cached_info().cluster.clone().unwrap();
-                let names = cluster.replicas.iter().map(|replica| replica.name.clone()).chain(cluster.leader);
-                assert!(names.into_iter().all(|name| name.starts_with("grove-node-")));
-            }
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 1);
+    for nodes in 1..=3 {
+        if nodes > 1 {
+            forest.plant();
+            forest.until_well();
         }
-        forest.stop();
+        let client = Client::connect(&forest.clients()[..1]);
+        for replicas in 1..=3 {
+            let name = format!("s{nodes}x{replicas}");
+            if replicas > nodes {
+                let refused = client.run(|js| async move {
+                    loop {
+                        match js.create_stream(config(&name, replicas)).await {
+                            // A client's patience that has ended tells nothing.
+                            Err(err) if err.kind() == CreateStreamErrorKind::TimedOut => {}
+                            made => return format!("{:?}", made.unwrap_err()),
+                        }
+                    }
+                });
+                assert!(refused.contains("no suitable peers"), "R{replicas} on {nodes} nodes: {refused}");
+                continue;
+            }
+            let made = client.run(|js| async move { make(&js, config(&name, replicas)).await });
+            let cluster = made.cached_info().cluster.clone().unwrap();
+            let names = cluster.replicas.iter().map(|replica| replica.name.clone()).chain(cluster.leader);
+            assert!(names.into_iter().all(|name| name.starts_with("grove-node-")));
+        }
     }
+    forest.stop();
 }
 
 /// Lets the server of this node lead the group.
@@ -177,11 +173,11 @@ fn let_lead(forest: &Forest, node: &str) {
     });
 }
 
-/// A new group of such two would never have a leader; one that has a leader takes in both. An older leader leaves out
-/// what it does not know of a stream's settings, and says that all is well: it leads no longer than it has to.
+/// An older leader does not know the stream settings of the newer version, so it must step down early.
 #[test]
 fn a_group_takes_in_servers_of_another_version_and_a_newer_one_leads() {
-    let (new, old) = newest_and_oldest();
+    let new = nats::server();
+    let old = nats::oldest_supported();
     let mut forest = Forest::grown(&old, 1);
     forest.server = new;
     forest.plant();

@@ -91,7 +91,7 @@ fn raise(client: &Client, replicas: usize) {
         for name in ["orders", "KV_settings", "jobs"] {
             let stream = js.get_stream(name).await.unwrap();
             let raised = stream::Config { num_replicas: replicas, ..stream.cached_info().config.clone() };
-            // An old server may answer 503 to an update that took effect; what it is then says.
+            // The update can time out although it took effect, so the state is read back below.
             let _ = js.update_stream(raised).await;
         }
     });
@@ -110,17 +110,14 @@ fn raise(client: &Client, replicas: usize) {
 #[ignore = "takes minutes: make leave"]
 fn from_one_to_many_and_back_to_one_under_load() {
     let long = std::env::var("FOREST_CHAOS").is_ok_and(|asked| asked == "long");
-    each(|server| there_and_back(server, if long { 5 } else { 3 }));
+    there_and_back(&nats::server(), if long { 5 } else { 3 });
 }
 
-/// With every version of the server, side by side: most of it is waiting.
-fn each(test: impl Fn(&Path) + Sync) {
-    let (servers, test) = (nats::servers(), &test);
-    std::thread::scope(|scope| {
-        for server in &servers {
-            scope.spawn(move || test(server));
-        }
-    });
+/// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its requests.
+#[test]
+#[ignore = "takes minutes: make leave"]
+fn forest_grows_and_shrinks_under_load_on_the_oldest_supported_server() {
+    there_and_back(&nats::oldest_supported(), 3);
 }
 
 fn there_and_back(server: &Path, most: usize) {

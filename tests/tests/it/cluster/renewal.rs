@@ -35,37 +35,34 @@ fn certificate(node: &Node) -> String {
 /// FOREST_CHAOS=long: ten times.
 #[test]
 fn certificates_of_a_minute_are_renewed_under_load_and_no_route_is_closed() {
-    for server in nats::servers() {
-        let mut forest = Forest::new(&server);
-        for n in 1..=3 {
-            let node = node(&format!("grove-node-{n}"), &server).registry(forest.registry());
-            forest.nodes.push(node.config("certificate_lifetime: 1m").start());
-        }
-        forest.until_well();
-        Client::connect(&forest.clients()).run(|js| async move {
-            let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
-            make(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
-        });
-        let publisher = Publisher::patient(forest.clients(), "all", PATIENCE);
-        let stood = routes(&forest);
-        for _ in 0..rounds(1, 10) {
-            for (node, before) in
-                forest.nodes.iter().map(|node| (node, certificate(node))).collect::<Vec<_>>()
-            {
-                until_value("its certificate is renewed", || certificate(node), |now| *now != before);
-            }
-        }
-        // There are several between two servers, and the last of them may have come since.
-        assert!(routes(&forest).is_superset(&stood), "{}: a route was closed", server.display());
-        let published = publisher.stop();
-        let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
-        assert_eq!(published.sent, published.acknowledged.len());
-        assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
-        // Who starts anew shows the latest one, and is let in.
-        process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
-        forest.until_well();
-        forest.stop();
+    let server = nats::server();
+    let mut forest = Forest::new(&server);
+    for n in 1..=3 {
+        let node = node(&format!("grove-node-{n}"), &server).registry(forest.registry());
+        forest.nodes.push(node.config("certificate_lifetime: 1m").start());
     }
+    forest.until_well();
+    Client::connect(&forest.clients()).run(|js| async move {
+        let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
+        make(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
+    });
+    let publisher = Publisher::patient(forest.clients(), "all", PATIENCE);
+    let stood = routes(&forest);
+    for _ in 0..rounds(1, 10) {
+        for (node, before) in forest.nodes.iter().map(|node| (node, certificate(node))).collect::<Vec<_>>() {
+            until_value("its certificate is renewed", || certificate(node), |now| *now != before);
+        }
+    }
+    // There are several between two servers, and the last of them may have come since.
+    assert!(routes(&forest).is_superset(&stood), "{}: a route was closed", server.display());
+    let published = publisher.stop();
+    let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
+    assert_eq!(published.sent, published.acknowledged.len());
+    assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
+    // Who starts anew shows the latest one, and is let in.
+    process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+    forest.until_well();
+    forest.stop();
 }
 
 /// The library that tells a program another time.

@@ -24,7 +24,7 @@ use tokio::io::AsyncReadExt;
 use super::Forest;
 use super::chaos::rounds;
 use crate::schema::check as check_schema;
-use crate::versions::{MESSAGES, compressed, newest_and_oldest};
+use crate::versions::{MESSAGES, compressed};
 
 /// A server as somebody ran it before there was a forest, on the node's store and at its address.
 struct Standalone {
@@ -168,9 +168,13 @@ async fn usable(js: Context, size: Size) {
 
 /// A node that is about to begin on the store of a standalone server, the first of its forest.
 fn old_node(forest: &Forest, size: Size) -> (Node, BTreeMap<String, Vec<String>>) {
-    let server = &forest.server;
-    let node = node("grove-node-1", server).registry(forest.registry()).prepare();
-    let old = Standalone::start(&node, server, "");
+    node_with_store_of(&forest.server, forest, size)
+}
+
+/// Prepares the forest's first node on a store that the standalone server `writer` filled. Also returns the contents.
+fn node_with_store_of(writer: &Path, forest: &Forest, size: Size) -> (Node, BTreeMap<String, Vec<String>>) {
+    let node = node("grove-node-1", &forest.server).registry(forest.registry()).prepare();
+    let old = Standalone::start(&node, writer, "");
     let client = Client::connect(&[node.client_address()]);
     client.run(|js| fill(js, size));
     let before = client.run(contents);
@@ -208,44 +212,54 @@ fn refused(node: &Node, args: &[&str], reason: &str) -> String {
 #[track_caller]
 fn whole(node: &Node, before: &BTreeMap<String, Vec<String>>, size: Size) {
     let client = Client::connect(&[node.client_address()]);
-    // An old server's consumers follow their stream after a moment.
+    // Consumers are restored shortly after their stream.
     until_value(&format!("all is as it was: {before:#?}"), || client.run(contents), |now| now == before);
     client.run(|js| usable(js, size));
 }
 
 #[test]
 fn a_store_of_a_hundred_megabytes_is_carried_into_a_forest_that_others_join() {
-    for server in nats::servers() {
-        let mut forest = Forest::new(&server);
-        let (mut old, before) = old_node(&forest, WHOLE);
-        let files = names(&old.path("jetstream/jetstream/$G/streams"));
-        old.start();
-        old.until_reason("engine:process", "standalone_store");
-        let told = done(&old, &[]);
-        assert_eq!(
-            (&told["status"], told["left_behind"].as_array().unwrap().len()),
-            (&"taken_over".into(), 0)
-        );
-        assert!(told["outage_seconds"].as_f64().unwrap() > 0.0, "{told:#}");
-        let sizes: HashMap<&str, u64> = told["streams"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|stream| (stream["name"].as_str().unwrap(), stream["bytes"].as_u64().unwrap()))
-            .collect();
-        assert!(sizes.values().sum::<u64>() > 100_000_000, "{sizes:?}");
-        whole(&old, &before, WHOLE);
-        old.until_pass();
-        assert_eq!(told["kept_at"], kept(&old).to_str().unwrap());
-        assert_eq!(names(&kept(&old).join("$G/streams")), files, "the old store is there");
-        assert!(!old.path("jetstream/take-over").exists(), "the snapshots are gone");
-        assert_eq!(done(&old, &[]), told, "asked again, it tells the same");
-        forest.nodes.push(old);
-        forest.plant();
-        forest.until_well();
-        assert_eq!(done(&forest.nodes[1], &[])["status"], "nothing_to_do");
-        forest.stop();
-    }
+    let server = nats::server();
+    let mut forest = Forest::new(&server);
+    let (mut old, before) = old_node(&forest, WHOLE);
+    let files = names(&old.path("jetstream/jetstream/$G/streams"));
+    old.start();
+    old.until_reason("engine:process", "standalone_store");
+    let told = done(&old, &[]);
+    assert_eq!((&told["status"], told["left_behind"].as_array().unwrap().len()), (&"taken_over".into(), 0));
+    assert!(told["outage_seconds"].as_f64().unwrap() > 0.0, "{told:#}");
+    let sizes: HashMap<&str, u64> = told["streams"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|stream| (stream["name"].as_str().unwrap(), stream["bytes"].as_u64().unwrap()))
+        .collect();
+    assert!(sizes.values().sum::<u64>() > 100_000_000, "{sizes:?}");
+    whole(&old, &before, WHOLE);
+    old.until_pass();
+    assert_eq!(told["kept_at"], kept(&old).to_str().unwrap());
+    assert_eq!(names(&kept(&old).join("$G/streams")), files, "the old store is there");
+    assert!(!old.path("jetstream/take-over").exists(), "the snapshots are gone");
+    assert_eq!(done(&old, &[]), told, "asked again, it tells the same");
+    forest.nodes.push(old);
+    forest.plant();
+    forest.until_well();
+    assert_eq!(done(&forest.nodes[1], &[])["status"], "nothing_to_do");
+    forest.stop();
+}
+
+#[test]
+fn store_written_by_an_unsupported_server_is_imported() {
+    let forest = Forest::new(&nats::server());
+    let (mut node, before) = node_with_store_of(&nats::legacy(), &forest, SMALL);
+    node.start();
+    node.until_reason("engine:process", "standalone_store");
+
+    assert_eq!(done(&node, &[])["status"], "taken_over");
+
+    whole(&node, &before, SMALL);
+    node.until_pass();
+    assert_eq!(node.stop(), Some(0));
 }
 
 fn names(dir: &Path) -> Vec<String> {
@@ -388,8 +402,7 @@ fn a_stream_that_the_forest_has_already_is_nobodys_to_replace() {
 
 #[test]
 fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_was_written_to() {
-    // The old version, if it is there: it was seen to have a restored consumer at the beginning.
-    let server = nats::servers().pop().unwrap();
+    let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     let theirs = Client::connect(&forest.clients());
     // In the way of one stream, so that the command ends before all is done.
@@ -416,7 +429,7 @@ fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_w
     };
     begin_again();
     refused(&old, &[], "take_over_conflict");
-    // An old server's consumers follow their stream after a moment.
+    // Consumers are restored shortly after their stream.
     until_value("it is restored once more", || theirs.run(contents), |now| now["orders"] == before["orders"]);
     // What somebody has written to is theirs by now, and so is what they did to its consumers.
     begin_again();
@@ -433,7 +446,8 @@ fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_w
 
 #[test]
 fn an_engine_older_than_the_store_is_refused_and_the_old_store_is_kept_as_it_was() {
-    let (new, old) = newest_and_oldest();
+    let new = nats::server();
+    let old = nats::oldest_supported();
     let mut node = node("grove-node-1", Path::new("ENGINE")).prepare();
     let engine = node.path("nats-server");
     let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
@@ -452,7 +466,10 @@ fn an_engine_older_than_the_store_is_refused_and_the_old_store_is_kept_as_it_was
     node.start();
     node.until_reason("engine:process", "standalone_store");
     let message = refused(&node, &[], "engine_downgrade");
-    assert!(message.contains("2.9.10") && message.contains("nothing was changed"), "{message}");
+    assert!(
+        message.contains(nats::OLDEST_SUPPORTED_VERSION) && message.contains("nothing was changed"),
+        "{message}"
+    );
     assert!(blocks(&node.path("jetstream/jetstream")) == before, "the store is as it was");
     forest_tests::programs::copy(&new, &engine);
     assert_eq!(done(&node, &[])["streams"][0]["messages"], MESSAGES);

@@ -129,7 +129,7 @@ async fn plain(place: &Place) -> Running {
         place.store()
     );
     write(&place.path("plain.conf"), &config);
-    let command = Command::new(nats::between()).args(["-c".into(), place.path("plain.conf")]);
+    let command = Command::new(nats::oldest_supported()).args(["-c".into(), place.path("plain.conf")]);
     let running = Running::start(&command, &place.path("plain.log")).unwrap();
     until(&mut probe(), &place.target(None), |seen| seen.round_trip.is_ok() || seen.varz.is_ok()).await;
     running

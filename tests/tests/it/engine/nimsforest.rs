@@ -25,7 +25,7 @@ pub(super) fn stand_in(place: &Place, variables: &[(&str, &str)]) -> Command {
     let ports = [("STAND_IN_MONITOR", MONITOR), ("STAND_IN_CLUSTER", CLUSTER)];
     command.env.extend(ports.map(|(name, port)| (name.into(), port.to_string().into())));
     command.env.push(("STAND_IN_ADDRESS".into(), ip.into()));
-    command.env.push(("STAND_IN_NATS_SERVER".into(), nats::between().into()));
+    command.env.push(("STAND_IN_NATS_SERVER".into(), nats::oldest_supported().into()));
     // The real one's ten seconds are no time for a loaded machine.
     command.env.push(("STAND_IN_TIMEOUT".into(), "60000".into()));
     command.env.extend(variables.iter().map(|(name, value)| (name.into(), value.into())));

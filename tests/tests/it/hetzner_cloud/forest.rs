@@ -129,7 +129,7 @@ fn a_node_of_nimsforest_brings_a_nats_server_for_its_witness() {
     let (cloud, laptop) = behind(Behind::Machine);
     let path = laptop.path("programs");
     fs::create_dir(&path).unwrap();
-    programs::copy(&nats::between(), &path.join("nats-server"));
+    programs::copy(&nats::oldest_supported(), &path.join("nats-server"));
     let plant = |more: &[&str]| {
         let arguments = [&["--name", "grove", "--json"], more].concat();
         let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &arguments);
@@ -156,12 +156,12 @@ fn nimsforest_is_moved_from_the_laptop() {
     let (cloud, laptop) = behind(Behind::Machine);
     let path = laptop.path("programs");
     fs::create_dir(&path).unwrap();
-    programs::copy(&nats::between(), &path.join("nats-server"));
+    programs::copy(&nats::oldest_supported(), &path.join("nats-server"));
     let args =
         ["medium", "--name", "grove", "--env", "STAND_IN_NATS_SERVER", "--env", "STAND_IN_TIMEOUT", "--json"];
     let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    plant.env("STAND_IN_NATS_SERVER", nats::between()).env("STAND_IN_TIMEOUT", "100000");
+    plant.env("STAND_IN_NATS_SERVER", nats::oldest_supported()).env("STAND_IN_TIMEOUT", "100000");
     said(&mut plant).exits(0);
     cloud.open_to(&laptop);
     let role = |role: &str| {

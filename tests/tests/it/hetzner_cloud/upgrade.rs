@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
-use forest_agent::testing::jetstream::version::is_before_2_10;
 use forest_tests::bounded::Started;
 use forest_tests::cloud::laptop::said;
 use forest_tests::cloud::{Behind, Cloud, Laptop};
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
-use forest_tests::wait::{random_moment, until, until_value};
+use forest_tests::wait::{random_moment, until_value};
 use serde_json::{Value, json};
 
 use super::{behind, fits, names};
 
 /// Two real nodes of the oldest server, and the newest one.
 fn grove() -> (Cloud, Laptop, String) {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { panic!("two versions are needed: run make tools") };
+    let new = &nats::server();
+    let old = &nats::oldest_supported();
     let (cloud, laptop) = behind(Behind::Machine);
     said(&mut laptop.plant(old, &["--nodes", "2", "--name", "grove"])).exits(0);
     cloud.open_to(&laptop);
@@ -47,7 +46,7 @@ fn pids(cloud: &Cloud) -> Vec<u64> {
 }
 
 fn runs_the_newest(engine: &Value) -> bool {
-    !is_before_2_10(engine["version"].as_str().unwrap())
+    engine["version"] == nats::NEWEST_VERSION
 }
 
 /// What is recorded lies on the share, and nothing else.
@@ -90,17 +89,14 @@ fn nodes_go_over_to_newer_programs_one_at_a_time() {
     let agent = laptop.path("newer-agent");
     let mut bytes = std::fs::read(agent_binary()).unwrap();
     let args = ["upgrade", "grove", "--agent", agent.to_str().unwrap(), "--json"];
-    // An old server that is deaf to its leader is replaced at any moment of its first minutes, whoever upgrades what.
-    until("no engine notices that its agent is another", || {
-        let ran = pids(&cloud);
-        bytes.extend(b"newer");
-        std::fs::write(&agent, &bytes).unwrap();
-        let done = laptop.run(&args).exits(0).json();
-        fits("action", &done);
-        assert_eq!(names(&done), ["grove-node-1", "grove-node-2"]);
-        engines(&laptop);
-        (pids(&cloud) == ran).then_some(())
-    });
+    let ran = pids(&cloud);
+    bytes.extend(b"newer");
+    std::fs::write(&agent, &bytes).unwrap();
+    let done = laptop.run(&args).exits(0).json();
+    fits("action", &done);
+    assert_eq!(names(&done), ["grove-node-1", "grove-node-2"]);
+    engines(&laptop);
+    assert_eq!(pids(&cloud), ran, "upgrading the agent restarted an engine");
     share_has_what_runs(&cloud);
 
     let args = ["upgrade", "grove", "--engine", &new, "--json"];

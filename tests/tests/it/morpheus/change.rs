@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_agent::testing::jetstream::version::is_before_2_10;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::process::signal;
 use forest_tests::stored::numbers;
@@ -20,9 +19,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Laptop, names};
-use crate::cluster::chaos::{rounds, rounds_with};
+use crate::cluster::chaos::rounds;
 use crate::schema;
-use crate::versions::{MESSAGES, compressed, messages, newest_and_oldest};
+use crate::versions::{MESSAGES, assert_explains_unsupported, compressed, messages};
 
 impl Laptop {
     pub(super) fn addresses(&self, forest: &str, port: u16) -> Vec<SocketAddr> {
@@ -104,8 +103,8 @@ fn a_forest_shrinks_without_a_loss_and_after_a_kill_in_the_middle() {
 
 #[test]
 fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { panic!("two versions are needed: run make tools") };
+    let new = &nats::server();
+    let old = &nats::oldest_supported();
     let mut laptop = Laptop::new();
     laptop.engine.clone_from(old);
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -161,10 +160,10 @@ fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
     assert_eq!(laptop.processes(), []);
 }
 
-/// Three times `pass` and 68 of 400 messages is how it ended once.
 #[test]
 fn an_older_server_is_refused_before_anything_is_changed_and_a_newer_one_loses_nothing() {
-    let (new, old) = newest_and_oldest();
+    let new = nats::server();
+    let old = nats::oldest_supported();
     let mut laptop = Laptop::new();
     laptop.engine.clone_from(&old);
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -174,20 +173,27 @@ fn an_older_server_is_refused_before_anything_is_changed_and_a_newer_one_loses_n
     schema::check("action", &told);
     let engines = told["engines"].as_array().unwrap();
     assert!(
-        engines.iter().all(|engine| engine["before"] == "2.9.10" && engine["after"] == "2.15.1"),
+        engines.iter().all(|engine| engine["before"] == nats::OLDEST_SUPPORTED_VERSION
+            && engine["after"] == nats::NEWEST_VERSION),
         "{told:#}"
     );
     assert_eq!((engines.len(), told["fewer"].as_array().unwrap().len()), (3, 0), "{told:#}");
     client.run(|js| async move { js.delete_stream("orders").await.unwrap() });
     compressed(&client, 3);
     let before = laptop.processes();
-    for more in [&[][..], &["--downgrade"]] {
-        let args = [&["upgrade", "grove", "--engine", old.to_str().unwrap()], more].concat();
-        let (code, told) = laptop.run(&args);
-        assert_eq!((code, &told["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{told:#}");
-        let message = told["error"]["message"].as_str().unwrap();
-        assert!(message.contains("2.15.1") && message.contains("2.9.10"), "{message}");
-    }
+    let (code, told) = laptop.run(&["upgrade", "grove", "--engine", old.to_str().unwrap()]);
+    assert_eq!((code, &told["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{told:#}");
+    let message = told["error"]["message"].as_str().unwrap();
+    assert!(
+        message.contains(nats::NEWEST_VERSION) && message.contains(nats::OLDEST_SUPPORTED_VERSION),
+        "{message}"
+    );
+    let unsupported = laptop.state.path().join("unsupported-server");
+    nats::write_unsupported(&unsupported);
+    let (code, told) =
+        laptop.run(&["upgrade", "grove", "--engine", unsupported.to_str().unwrap(), "--downgrade"]);
+    assert_eq!((code, &told["error"]["reason"]), (Some(1), &"engine_unsupported".into()), "{told:#}");
+    assert_explains_unsupported(&told["error"]["message"]);
     assert_eq!(laptop.processes(), before, "nothing was touched");
     assert_eq!(messages(&client), MESSAGES);
     laptop.done(&["teardown", "grove"]);
@@ -239,7 +245,7 @@ fn an_upgrade_that_goes_on_brings_back_who_is_away_before_it_touches_who_serves(
 
 #[test]
 fn a_shrink_that_is_killed_again_and_again_is_finished_when_asked_again() {
-    rounds_with("a shrink", (3, 30), &[nats::server()], |seed, _| {
+    rounds("a shrink", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
         let laptop = Laptop::new();
         laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -273,8 +279,8 @@ fn a_shrink_that_is_killed_again_and_again_is_finished_when_asked_again() {
 /// Each round: the command is killed three times, and so is a server of a node; asked again, it comes to its end.
 #[test]
 fn an_upgrade_that_is_killed_again_and_again_is_finished_when_asked_again() {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { panic!("two versions are needed: run make tools") };
+    let new = &nats::server();
+    let old = &nats::oldest_supported();
     rounds("an upgrade", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut laptop = Laptop::new();
@@ -307,7 +313,7 @@ fn an_upgrade_that_is_killed_again_and_again_is_finished_when_asked_again() {
         until("it comes to its end", || (laptop.run(&upgrade).0 == Some(0)).then_some(()));
         assert_eq!(laptop.members("grove"), names("grove", 1..=3));
         let versions = laptop.versions("grove");
-        assert!(versions.iter().all(|version| !is_before_2_10(version)), "{versions:?}");
+        assert!(versions.iter().all(|version| version == nats::NEWEST_VERSION), "{versions:?}");
         let published = publisher.stop();
         none_lost(&client, &published.acknowledged);
         laptop.done(&["teardown", "grove"]);

@@ -16,7 +16,7 @@ use forest_tests::client::{Client, Published, Publisher, make};
 use forest_tests::process::signal;
 use forest_tests::traces::files_with;
 use forest_tests::wait::{moment, rounds, until};
-use forest_tests::{http, nats, route};
+use forest_tests::{http, route};
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -52,23 +52,10 @@ impl Laptop {
         nodes.iter().map(|node| node["health"]["engine"]["pid"].clone()).collect()
     }
 
-    /// Do the servers of `before` run still? `false`: the agent of one has replaced it as of no use, which has nothing to do with
-    /// what is tested: 2.9 may become deaf to its leader in its first minute.
+    /// Asserts that the engines still have the pids in `before`.
     #[track_caller]
-    pub(super) fn went_on(&self, before: &[Value]) -> bool {
-        let now = self.engines();
-        if now == before {
-            return true;
-        }
-        let told = self.done(&["events", "grove"]);
-        let was_hung = |n: usize| {
-            let node = json!(format!("grove-node-{}", n + 1));
-            let mut events = told["events"].as_array().unwrap().iter();
-            events.any(|event| event["node_id"] == node && event["reason"] == "engine_hung")
-        };
-        let goes_on = |n: usize| now.get(n) == before.get(n) || was_hung(n);
-        assert!((0..before.len()).all(goes_on), "a server was restarted: {before:?}, {now:?}");
-        false
+    pub(super) fn went_on(&self, before: &[Value]) {
+        assert_eq!(self.engines(), before, "a server was restarted");
     }
 
     /// The processes of one node.
@@ -156,23 +143,20 @@ fn publishers(clients: &[SocketAddr]) -> Vec<Publisher> {
     all.map(|(at, subject)| Publisher::patient(vec![at], subject, PATIENCE)).collect()
 }
 
-/// Was every message acknowledged, and at the first try? nats-server 2.9 loses acknowledgements now and then when it
-/// reads its configuration, even where nothing has changed in it; a client that sends again gets its own then.
+/// Asserts that every message was acknowledged at the first attempt.
 #[track_caller]
-fn none_failed(publishers: Vec<Publisher>, server: &Path, what: &str) {
+fn none_failed(publishers: Vec<Publisher>, what: &str) {
     let published: Vec<_> = publishers.into_iter().map(Publisher::stop).collect();
     let sum = |of: fn(&Published) -> usize| published.iter().map(of).sum::<usize>();
     let (sent, lost) = (sum(|it| it.sent), sum(|it| it.lost));
     let acknowledged = sum(|it| it.acknowledged.len());
     let gap = published.iter().map(|published| published.longest_gap).max().unwrap();
     println!(
-        "{}, {what}: {sent} published, {acknowledged} acknowledged, {lost} lost at first, longest gap {gap:.1?}",
-        server.display()
+        "{what}: {sent} published, {acknowledged} acknowledged, {lost} lost at first, longest gap {gap:.1?}"
     );
     assert_eq!(sent, acknowledged, "{what}: publishes failed");
     assert!(acknowledged > 10, "{what}: nothing was published");
-    let loses = *server != nats::servers()[0];
-    assert!(lost == 0 || (loses && lost <= published.len()), "{what}: {lost} were lost on their way");
+    assert_eq!(lost, 0, "{what}: acknowledgements were lost");
 }
 
 /// Old credentials are refused by every server and are kept in no file; new ones are taken.
@@ -196,8 +180,9 @@ fn only_new_ones_hold(laptop: &Laptop, clients: &[SocketAddr], clusters: &[Socke
     }
 }
 
-fn rotated_under_load(server: &Path) {
-    let laptop = Laptop::of(server);
+#[test]
+fn no_publish_fails_while_the_credentials_are_replaced() {
+    let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
     let (clients, clusters, monitors) = (laptop.at(4222), laptop.at(6222), laptop.at(8222));
@@ -208,17 +193,17 @@ fn rotated_under_load(server: &Path) {
         let old = laptop.record();
         let publishers = publishers(&clients);
         let told = laptop.done(&["rotate-secrets", "grove"]);
-        none_failed(publishers, server, &format!("rotation {n}"));
+        none_failed(publishers, &format!("rotation {n}"));
         check("action", &told);
         assert_eq!(told["nodes"].as_array().unwrap().len(), 3, "{told:#}");
         assert_eq!(laptop.record().progress().epoch, n);
         only_new_ones_hold(&laptop, &clients, &clusters, &old);
     }
-    let went_on = laptop.went_on(&pids);
+    laptop.went_on(&pids);
     // Those to the witness, which may have left meanwhile, are gone.
     for (at, rids) in routes(&monitors) {
         assert!(
-            !went_on || (rids.len() >= 2 && rids.iter().all(|rid| stood[&at].contains(rid))),
+            rids.len() >= 2 && rids.iter().all(|rid| stood[&at].contains(rid)),
             "{at}: {rids:?}, {stood:?}"
         );
     }
@@ -233,42 +218,29 @@ fn rotated_under_load(server: &Path) {
 }
 
 #[test]
-fn no_publish_fails_while_the_credentials_are_replaced() {
-    rotated_under_load(&nats::servers()[0]);
-}
-
-#[test]
-fn no_publish_fails_while_the_credentials_are_replaced_on_the_old_version() {
-    let servers = nats::servers();
-    rotated_under_load(servers.get(1).expect("two versions are needed: run make tools"));
-}
-
-#[test]
 fn one_node_and_its_witness_are_rotated() {
-    for server in nats::servers() {
-        let laptop = Laptop::of(&server);
-        laptop.done(&["plant", "local", "small", "--name", "grove"]);
-        laptop.well("grove", 1);
-        let (clients, mut clusters) = (laptop.at(4222), laptop.at(6222));
-        clusters.extend(laptop.at(6223));
-        let old = laptop.record();
-        Client::connect(&clients).run(|js| async move {
-            let config = stream::Config {
-                name: "all".to_owned(),
-                subjects: vec!["all.>".to_owned()],
-                ..stream::Config::default()
-            };
-            make(&js, config).await;
-        });
-        let pids = laptop.engines();
-        let publisher = Publisher::patient(clients.clone(), "all.new", PATIENCE);
-        laptop.done(&["rotate-secrets", "grove"]);
-        none_failed(vec![publisher], &server, "one node");
-        laptop.went_on(&pids);
-        laptop.well("grove", 1);
-        only_new_ones_hold(&laptop, &clients, &clusters, &old);
-        laptop.done(&["teardown", "grove"]);
-    }
+    let laptop = Laptop::new();
+    laptop.done(&["plant", "local", "small", "--name", "grove"]);
+    laptop.well("grove", 1);
+    let (clients, mut clusters) = (laptop.at(4222), laptop.at(6222));
+    clusters.extend(laptop.at(6223));
+    let old = laptop.record();
+    Client::connect(&clients).run(|js| async move {
+        let config = stream::Config {
+            name: "all".to_owned(),
+            subjects: vec!["all.>".to_owned()],
+            ..stream::Config::default()
+        };
+        make(&js, config).await;
+    });
+    let pids = laptop.engines();
+    let publisher = Publisher::patient(clients.clone(), "all.new", PATIENCE);
+    laptop.done(&["rotate-secrets", "grove"]);
+    none_failed(vec![publisher], "one node");
+    laptop.went_on(&pids);
+    laptop.well("grove", 1);
+    only_new_ones_hold(&laptop, &clients, &clusters, &old);
+    laptop.done(&["teardown", "grove"]);
 }
 
 #[test]

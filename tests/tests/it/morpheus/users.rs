@@ -9,7 +9,6 @@ use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
 use forest_tests::client::Client as Local;
 use forest_tests::client::make;
-use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::until;
 use futures::StreamExt as _;
@@ -184,8 +183,9 @@ async fn heard_of(client: &Client, limited: &Client) -> String {
     heard.subject.to_string()
 }
 
-fn let_in_and_out(server: &Path) {
-    let laptop = Laptop::of(server);
+#[test]
+fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
+    let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
     let engines = laptop.engines();
@@ -267,15 +267,4 @@ fn let_in_and_out(server: &Path) {
     until("nobody listens for outside", || fronts(&laptop).is_empty().then_some(()));
     laptop.went_on(&engines);
     laptop.done(&["teardown", "grove"]);
-}
-
-#[test]
-fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
-    let_in_and_out(&nats::servers()[0]);
-}
-
-#[test]
-fn they_do_on_the_old_version() {
-    let servers = nats::servers();
-    let_in_and_out(servers.get(1).expect("two versions are needed: run make tools"));
 }

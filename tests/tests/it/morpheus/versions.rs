@@ -1,4 +1,4 @@
-//! Every two of three versions of nats-server, in both directions: what an upgrade keeps, and who may go back.
+//! Upgrades and downgrades between the supported nats-server versions, and the refusal of unsupported ones.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use forest_tests::wait::until_value;
 use serde_json::{Value, json};
 
 use super::Laptop;
-use crate::versions::newest_and_oldest;
+use crate::versions::assert_explains_unsupported;
 
 const MESSAGES: u64 = 400;
 
@@ -27,7 +27,6 @@ fn fill(client: &Client) {
                 name: name.to_owned(),
                 subjects: vec![format!("{name}.>")],
                 num_replicas: replicas,
-                // One of before 2.10 passes over it.
                 compression: small.then_some(stream::Compression::S2),
                 ..stream::Config::default()
             };
@@ -92,11 +91,6 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
             succeeds(upgrade(new, &[]), to);
             "all kept".to_owned()
         }
-        Succession::Destroys => {
-            is_refused(upgrade(new, &[]), &from.to_string());
-            is_refused(upgrade(new, &["--downgrade"]), "destroy messages");
-            "refused, with --downgrade too; all kept".to_owned()
-        }
         Succession::Downward(_) => {
             is_refused(upgrade(new, &[]), "--downgrade");
             // Servers before 2.14 know no such stream.
@@ -121,14 +115,13 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
 }
 
 #[test]
-#[ignore = "six forests of three, minutes: make versions"]
+#[ignore = "two forests of three, minutes: make versions"]
 fn no_two_versions_lose_a_message_whichever_follows_on_the_other() {
-    let (newest, oldest) = newest_and_oldest();
     let version = |path: PathBuf| {
         let output = std::process::Command::new(&path).arg("--version").output().unwrap();
         (Version::printed(&String::from_utf8_lossy(&output.stdout)).unwrap(), path)
     };
-    let servers = [oldest, nats::between(), newest].map(version);
+    let servers = [nats::oldest_supported(), nats::server()].map(version);
     for (from, old) in &servers {
         for (to, new) in servers.iter().filter(|(to, _)| to != from) {
             let streams = STREAMS.len();
@@ -136,4 +129,35 @@ fn no_two_versions_lose_a_message_whichever_follows_on_the_other() {
             println!("{from} → {to}: {streams} streams of {MESSAGES} messages: {told}");
         }
     }
+}
+
+#[test]
+fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
+    let mut laptop = Laptop::new();
+    laptop.engine = laptop.state.path().join("old-server");
+    nats::write_unsupported(&laptop.engine);
+
+    let (code, result) = laptop.run(&["plant", "local", "small", "--name", "grove"]);
+
+    assert_eq!(code, Some(1), "{result:#}");
+    assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&result["error"]["message"]);
+    assert_eq!(laptop.done(&["list"])["forests"], json!([]));
+    assert_eq!(laptop.processes(), []);
+}
+
+#[test]
+fn check_reports_a_configured_server_that_is_unsupported() {
+    let laptop = Laptop::new();
+    let binary = laptop.state.path().join("nats-server");
+    let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
+    std::fs::write(&binary, build_info).unwrap();
+    std::fs::write(laptop.config(), format!("engine: {{ binary: {} }}\n", binary.display())).unwrap();
+
+    let (_, result) = laptop.run(&["check", "config", "--config", &laptop.config()]);
+
+    let checks = result["checks"].as_array().unwrap();
+    let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();
+    assert_eq!(check["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&check["detail"]);
 }

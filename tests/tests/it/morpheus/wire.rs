@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
@@ -99,37 +98,34 @@ fn renew(laptop: &Laptop, node: &str) {
 
 #[test]
 fn nothing_between_nodes_is_in_clear() {
-    for server in nats::servers() {
-        let laptop = Laptop::of(&server);
-        let at = |name: &str| laptop.state.path().join(name);
-        let (routes, clients) =
-            (Capture::start(&at("routes"), &[6222, 6223]), Capture::start(&at("clients"), &[4222]));
-        laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-        laptop.members("grove");
-        let mut secrets = passwords(&laptop.record()).to_vec();
-        streams(&laptop);
-        let first = canaries(&laptop);
-        renew(&laptop, "grove-node-2");
-        laptop.members("grove");
-        laptop.done(&["rotate-secrets", "grove"]);
-        secrets.extend(passwords(&laptop.record()));
-        laptop.done(&["grow", "grove", "--nodes", "1"]);
-        laptop.well("grove", 4);
-        let mut texts = [secrets, first.clone(), canaries(&laptop)].concat();
-        // While a forest is upgraded, its servers are of two versions.
-        let newest = &nats::servers()[0];
-        if server != *newest {
-            let mut upgrade = laptop.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
-            while upgrade.has_ended().is_none() {
-                texts.extend(whisper(&laptop));
-            }
-            assert!(upgrade.ended().status.success());
-        }
-        laptop.done(&["teardown", "grove"]);
-        assert_eq!(routes.finds(&texts), [""; 0], "{}", server.display());
-        // Clients of this machine are served in clear: so what was sent can be found.
-        assert!(!clients.finds(&first).is_empty());
+    // The forest starts on the older version so that the capture includes an upgrade.
+    let laptop = Laptop::of(&nats::oldest_supported());
+    let at = |name: &str| laptop.state.path().join(name);
+    let (routes, clients) =
+        (Capture::start(&at("routes"), &[6222, 6223]), Capture::start(&at("clients"), &[4222]));
+    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
+    laptop.members("grove");
+    let mut secrets = passwords(&laptop.record()).to_vec();
+    streams(&laptop);
+    let first = canaries(&laptop);
+    renew(&laptop, "grove-node-2");
+    laptop.members("grove");
+    laptop.done(&["rotate-secrets", "grove"]);
+    secrets.extend(passwords(&laptop.record()));
+    laptop.done(&["grow", "grove", "--nodes", "1"]);
+    laptop.well("grove", 4);
+    let mut texts = [secrets, first.clone(), canaries(&laptop)].concat();
+    // While a forest is upgraded, its servers are of two versions.
+    let newest = nats::server();
+    let mut upgrade = laptop.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
+    while upgrade.has_ended().is_none() {
+        texts.extend(whisper(&laptop));
     }
+    assert!(upgrade.ended().status.success());
+    laptop.done(&["teardown", "grove"]);
+    assert_eq!(routes.finds(&texts), [""; 0]);
+    // Clients of this machine are served in clear: so what was sent can be found.
+    assert!(!clients.finds(&first).is_empty());
 }
 
 #[test]
@@ -167,8 +163,9 @@ fn takes(at: SocketAddr, record: &Record, authority: Authority) -> bool {
     stream.write_all(b"PING\r\n").is_ok() && stream.read(&mut [0; 64]).is_ok_and(|read| read > 0)
 }
 
-fn assert_ca_is_replaced(server: &Path) {
-    let laptop = Laptop::of(server);
+#[test]
+fn ca_rotation_replaces_the_ca_without_restarting_servers() {
+    let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
     streams(&laptop);
@@ -187,15 +184,4 @@ fn assert_ca_is_replaced(server: &Path) {
         assert!(!takes(at, &new, stolen), "{at} takes what the old authority signs");
     }
     laptop.done(&["teardown", "grove"]);
-}
-
-#[test]
-fn ca_rotation_replaces_the_ca_without_restarting_servers() {
-    assert_ca_is_replaced(&nats::servers()[0]);
-}
-
-#[test]
-fn the_same_on_the_old_version() {
-    let servers = nats::servers();
-    assert_ca_is_replaced(servers.get(1).expect("two versions are needed: run make tools"));
 }

@@ -69,7 +69,7 @@ impl Group {
 /// The server `n`, as its configuration in `dir` says.
 fn run(dir: &Path, n: usize) -> Running {
     let config = dir.join(format!("{n}.conf"));
-    let command = Command::new(nats::between()).args(["-c".as_ref(), config.as_os_str()]);
+    let command = Command::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
     Running::start(&command, &dir.join(format!("{n}.log"))).unwrap()
 }
 

@@ -41,9 +41,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 fn live(laptop: &Laptop) -> anyhow::Result<Times> {
-    let servers = nats::servers();
-    let [new, old] = &servers[..] else { anyhow::bail!("two versions are needed: run make tools") };
-    let (new, old) = (new.display().to_string(), old.display().to_string());
+    let new = nats::server().display().to_string();
+    let old = nats::oldest_supported().display().to_string();
     laptop.done(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &old])?;
     let at: Vec<_> = laptop.addresses("bench")?.into_iter().map(|ip| SocketAddr::new(ip, 4222)).collect();
     let client = Client::connect(&at);

@@ -39,15 +39,13 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// How often the first vote is lost shows in the slowest of many.
 pub(crate) fn founding() -> anyhow::Result<()> {
-    println!("== a lone founder and its witness ({FOUNDINGS} plantings with each server)");
+    println!("== a lone founder and its witness ({FOUNDINGS} plantings)");
     let build = &builds()[0];
-    for server in nats::servers() {
-        let mut times: Vec<_> =
-            (0..FOUNDINGS).map(|_| planted(build, 1, &server)).collect::<Result<_, _>>()?;
-        let late = times.iter().filter(|took| **took >= NEXT_VOTE).count();
-        let name = server.file_name().unwrap_or_default().display();
-        row(&format!("{name}, {late} needed a second vote: now"), &mut times);
-    }
+    let server = nats::server();
+    let mut times: Vec<_> = (0..FOUNDINGS).map(|_| planted(build, 1, &server)).collect::<Result<_, _>>()?;
+    let late = times.iter().filter(|took| **took >= NEXT_VOTE).count();
+    let name = server.file_name().unwrap_or_default().display();
+    row(&format!("{name}, {late} needed a second vote: now"), &mut times);
     Ok(())
 }
 

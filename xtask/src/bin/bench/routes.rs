@@ -19,23 +19,22 @@ const BYTES: usize = 256;
 const PLACES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 200, 201, 1), Ipv4Addr::new(127, 200, 201, 2)];
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    for server in nats::servers() {
-        let name = server.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        println!(
-            "== {MESSAGES} messages of {BYTES} bytes from server to server, {name} ({PAIRS} pairs, in turn)"
-        );
-        let (mut clear, mut encrypted) = (Vec::new(), Vec::new());
-        for _ in 0..PAIRS {
-            clear.push(sent(&server, None)?);
-            let authority = Authority::generate(&"grove".parse()?, Timestamp::now())?;
-            encrypted.push(sent(&server, Some(&authority))?);
-        }
-        for (what, mut all) in [("in clear", clear), ("encrypted", encrypted)] {
-            all.sort();
-            let (took, memory) = all[all.len() / 2];
-            let rate = f64::from(MESSAGES) / took.as_secs_f64();
-            println!("  {what:<56} median {rate:9.0} a second, {} MiB in the sending server", memory >> 20);
-        }
+    let server = nats::server();
+    let name = server.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    println!(
+        "== {MESSAGES} messages of {BYTES} bytes from server to server, {name} ({PAIRS} pairs, in turn)"
+    );
+    let (mut clear, mut encrypted) = (Vec::new(), Vec::new());
+    for _ in 0..PAIRS {
+        clear.push(sent(&server, None)?);
+        let authority = Authority::generate(&"grove".parse()?, Timestamp::now())?;
+        encrypted.push(sent(&server, Some(&authority))?);
+    }
+    for (what, mut all) in [("in clear", clear), ("encrypted", encrypted)] {
+        all.sort();
+        let (took, memory) = all[all.len() / 2];
+        let rate = f64::from(MESSAGES) / took.as_secs_f64();
+        println!("  {what:<56} median {rate:9.0} a second, {} MiB in the sending server", memory >> 20);
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
 }
 
 fn planted(stage: &Stage) -> anyhow::Result<Guest> {
-    let server = fs::read(nats::between())?;
+    let server = fs::read(nats::oldest_supported())?;
     stage.lab.storage.put(&format!("bin/{SERVER}"), &server)?;
     stage.lab.storage.put("bin/forest", ENGINE.as_bytes())?;
     stage.put_built(STAND_IN)?;

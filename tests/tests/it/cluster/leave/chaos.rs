@@ -6,20 +6,18 @@ use std::time::Duration;
 
 use forest_tests::bounded::Started;
 use forest_tests::client::{Client, Publisher, make, put};
-use forest_tests::nats;
 use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::super::Forest;
-use super::super::chaos::{Victim, kill, rounds_with};
+use super::super::chaos::{Victim, kill, rounds};
 use super::super::growth::config;
 
-/// With the newest server: one of 2.9 may move the only copy of a stream to and fro for ever (1 of 29 rounds).
 #[test]
 fn a_leave_that_is_killed_at_any_moment_comes_to_its_end() {
-    rounds_with("a node leaves", (3, 30), &[nats::server()], |seed, server| {
+    rounds("a node leaves", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..4);
         let leaver = random.random_range(0..count);

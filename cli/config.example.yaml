@@ -44,6 +44,7 @@ machine:
 # at the same path here and on each of them: { type: local, path: /mnt/forest/registry.json }
 
 # The program with the NATS server in it: nats-server, found in PATH, unless another is named. For the cloud it is put
-# onto the share, and has to be one for the architecture of the machines.
+# onto the share, and has to be one for the architecture of the machines. If there is none, morpheus offers to
+# download the official release.
 # engine: { kind: nats-server, binary: /usr/sbin/nats-server }
 # engine: { kind: nimsforest, download_url: "https://example.org/forest", sha256: "what sha256sum prints" }

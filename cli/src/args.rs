@@ -119,7 +119,7 @@ pub struct Programs {
     /// forest-agent; else beside morpheus, else in PATH
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
-    /// nats-server; else as configured, else in PATH
+    /// nats-server; else as configured, else in PATH, else morpheus offers to download it
     #[arg(long, value_name = "FILE", conflicts_with = "forest_binary")]
     pub engine_binary: Option<PathBuf>,
     /// NimsForest, in place of nats-server; of local nodes only one

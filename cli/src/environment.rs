@@ -35,6 +35,22 @@ impl Environment {
         self.0.keys().filter(|name| is_own(name)).cloned().collect()
     }
 
+    /// Returns the directories in which to search for binaries, in order.
+    ///
+    /// Relative entries of PATH are skipped, so that the current directory cannot supply a binary. The `sbin` directory
+    /// next to `/usr/bin` and `/usr/local/bin` is added, because Debian installs nats-server there but leaves it out
+    /// of an ordinary user's PATH.
+    pub fn binary_directories(&self) -> Vec<PathBuf> {
+        let path = std::env::split_paths(self.get("PATH").unwrap_or_default());
+        let mut directories: Vec<PathBuf> = path.filter(|directory| directory.is_absolute()).collect();
+        for prefix in ["/usr", "/usr/local"].map(PathBuf::from) {
+            if directories.contains(&prefix.join("bin")) && !directories.contains(&prefix.join("sbin")) {
+                directories.push(prefix.join("sbin"));
+            }
+        }
+        directories
+    }
+
     /// A directory of the XDG rules, which takes absolute paths alone: `variable`, else `default` below the home.
     pub fn xdg(&self, variable: &str, default: &str) -> Option<PathBuf> {
         let given = self.get(variable).map(PathBuf::from);
@@ -54,6 +70,12 @@ impl<const N: usize> From<[(&str, &str); N]> for Environment {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn binary_directories_skip_relative_entries_and_add_sbin() {
+        let env = Environment::from([("PATH", ".:/opt/bin::relative:/usr/bin")]);
+        assert_eq!(env.binary_directories(), ["/opt/bin", "/usr/bin", "/usr/sbin"].map(PathBuf::from));
+    }
 
     #[test]
     fn xdg_takes_absolute_paths_alone() {

@@ -14,6 +14,7 @@ mod args;
 mod command_line;
 mod commands;
 mod config;
+mod download;
 mod environment;
 mod failure;
 mod files;
@@ -21,6 +22,7 @@ mod forest;
 #[cfg(test)]
 mod golden;
 mod names;
+pub mod nats_release;
 mod plain;
 mod provider;
 mod shell;

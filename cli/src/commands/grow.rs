@@ -23,6 +23,7 @@ use crate::forest::probe::Http;
 use crate::forest::provider::{Forest, Provider, change};
 use crate::forest::record::{self, Plan, Worker};
 use crate::forest::report::{self, GrowReport, cooling, wants_another};
+use crate::forest::server_download::ServerDownloader;
 use crate::provider::{Context, OnForest};
 use crate::ui::interrupt::Halfway;
 use crate::ui::progress::Progress;
@@ -217,7 +218,9 @@ impl<P: Provider> Growing<'_, P> {
         more: usize,
     ) -> Result<P::Prepared, Failure> {
         let named = &self.args.programs;
-        let prepared = self.provider.prepare(registry, self.forest, Some(plan), more, named).await?;
+        let downloader = ServerDownloader { ui: self.ui, env: self.env, dry_run: false };
+        let prepared =
+            self.provider.prepare(registry, self.forest, Some(plan), more, named, downloader).await?;
         for note in self.provider.notes(&prepared) {
             self.ui.tell(&format!("note: {note}"));
         }

@@ -17,6 +17,7 @@ use crate::forest::probe::Target;
 use crate::forest::provider::{Provider, change};
 use crate::forest::record::{self, Plan, Request, Worker};
 use crate::forest::report::{ActionReport, NodeAction, client_urls};
+use crate::forest::server_download::ServerDownloader;
 use crate::names;
 use crate::provider::{self, Anywhere, Context};
 use crate::ui::Done;
@@ -124,12 +125,7 @@ pub(super) async fn run(args: &Plant, cx: &Context<'_>) -> Result<Done, Failure>
         machines => machines,
     };
     let place = place.or(config.provider).ok_or_else(|| Failure::new(Reason::Usage, WAYS))?;
-    let is_named = programs.engine_binary.is_some() || programs.forest_binary.is_some();
-    let engine = match place == Place::Local && !is_named && !args.dry_run {
-        true => provider::or_fetched(config.engine, cx).await?,
-        false => config.engine,
-    };
-    provider::at(place, engine, &Wish { args, programs, count }, cx).await
+    provider::at(place, config.engine, &Wish { args, programs, count }, cx).await
 }
 
 fn words(words: &[Word]) -> Result<(Option<Place>, Option<u8>), Failure> {
@@ -177,8 +173,10 @@ impl Anywhere for Wish<'_> {
     ) -> Result<Done, Failure> {
         let (args, registry) = (self.args, provider.read()?);
         let forest = self.name(&registry, taken)?;
-        let prepared =
-            provider.prepare(&registry, &forest, None, usize::from(self.count), &self.programs).await?;
+        let downloader = ServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
+        let prepared = provider
+            .prepare(&registry, &forest, None, usize::from(self.count), &self.programs, downloader)
+            .await?;
         let brought = Brought::read(&args.gifts, cx.env)?;
         let request = |registry: &Registry| {
             let request = provider.request(registry, &forest, &prepared)?;

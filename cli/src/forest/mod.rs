@@ -19,6 +19,7 @@ pub mod ready;
 pub mod record;
 pub mod report;
 pub mod rotation;
+pub(crate) mod server_download;
 pub mod shelf;
 pub(crate) mod shrink;
 pub mod teardown;

@@ -24,6 +24,7 @@ use super::probe::{Http, Target};
 use super::ready::{Awaited, Patience};
 use super::record::{Change, Plan, Programs, Request, number};
 use super::report::{Absent, Orphan};
+use super::server_download::ServerDownloader;
 use super::shelf::Shelved;
 use super::teardown::Fate;
 use crate::args;
@@ -163,6 +164,8 @@ pub(crate) trait Provider: Ledger {
         Self: Sized;
 
     /// Looks whether `more` nodes can be made, and changes nothing. `plan`: the forest is recorded already.
+    ///
+    /// If the nodes need a nats-server and none is found, `downloader` may put one into the user's cache.
     async fn prepare(
         &self,
         registry: &Registry,
@@ -170,6 +173,7 @@ pub(crate) trait Provider: Ledger {
         plan: Option<&Plan<Self::Programs>>,
         more: usize,
         named: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Self::Prepared, Failure>;
 
     /// What a person should know before nodes are made.

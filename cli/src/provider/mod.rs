@@ -184,15 +184,6 @@ pub(crate) trait Anywhere {
     ) -> Result<Done, Failure>;
 }
 
-/// The engine as it is configured; where there is none for forests of this machine, one that is fetched for whoever wants it.
-pub(crate) async fn or_fetched(engine: Engine, cx: &Context<'_>) -> Result<Engine, Failure> {
-    if !local::programs::lacks_server(&engine, cx.env) {
-        return Ok(engine);
-    }
-    let binary = local::fetched::server(cx.ui, cx.env).await?;
-    Ok(Engine { binary, ..engine })
-}
-
 /// Runs a command that makes a forest with this `engine`, if nothing else is said.
 ///
 /// # Errors

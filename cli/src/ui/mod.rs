@@ -104,6 +104,12 @@ impl Ui {
         }
     }
 
+    /// Returns a UI that never asks a question, even if the tests run at a terminal.
+    #[cfg(test)]
+    pub(crate) fn non_interactive() -> Self {
+        Self::new(&Global { json: true, ..Global::default() }, &Environment::default(), [])
+    }
+
     /// Is the result for a program?
     pub fn json(&self) -> bool {
         matches!(self.form, Form::Json | Form::Yaml)

@@ -21,6 +21,7 @@ use crate::args;
 use crate::config::EngineKind;
 use crate::failure::Failure;
 use crate::forest::probe::has_ipv6;
+use crate::forest::server_download::ServerDownloader;
 use crate::forest::shelf::{self, Programs};
 use crate::plain;
 use crate::ui::counted;
@@ -56,6 +57,7 @@ impl Site {
         plan: Option<&Plan>,
         count: usize,
         args: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Prepared, Failure> {
         let catalogue = Catalogue::fetch(self.api()?, &self.machine.image).await?;
         let mut offers = offers(&self.machine, &catalogue, Timestamp::now())?;
@@ -84,7 +86,7 @@ impl Site {
         }
         let mark = plan.map(Plan::mark);
         let known = said.as_ref().zip(mark.as_ref());
-        let (programs, supplies) = self.supplies(known, &offers[0], args).await?;
+        let (programs, supplies) = self.supplies(known, &offers[0], args, downloader).await?;
         let all = count + plan.map_or(0, |plan| plan.members.len());
         let accounts = self.accounts().await?;
         let shared = accounts.is_none().then(|| self.shared());
@@ -110,6 +112,7 @@ impl Site {
         known: Option<(&Programs, &Mark)>,
         offer: &Offer,
         args: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<(Programs, Option<Supplies>), Failure> {
         let known = known.map(|(said, mark)| (said, self.records.of(mark)));
         if let Some((said, given)) = &known
@@ -126,7 +129,7 @@ impl Site {
             Failure::new(Reason::ConfigInvalid, message)
         })?;
         let wanted = Wanted { architecture, image: self.machine.image.clone() };
-        let found = Supplies::find(args, &self.engine, wanted, &self.env);
+        let found = Supplies::find(args, &self.engine, wanted, &self.env, downloader).await;
         let Some((said, given)) = known else {
             let supplies = found?;
             return Ok((supplies.record(), Some(supplies)));
@@ -135,6 +138,12 @@ impl Site {
         match (agreed(said, &given, here.as_ref(), args), found) {
             // What was named, and is no program, says more than that it is missing.
             (Err(_), Err(found)) if args.is_any() => Err(found),
+            // The download might have provided the missing binary, so its failure is the cause.
+            (Err(_), Err(found))
+                if matches!(found.reason, Reason::DownloadFailed | Reason::DownloadSha256) =>
+            {
+                Err(found)
+            }
             (Err(unknown), _) => Err(unknown),
             (Ok(programs), found) => Ok((programs, Some(found?))),
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use forest_core::program::{Sha256, printable};
 use forest_core::reason::Reason;
+use forest_core::version::Version;
 
 use super::elf::{self, Architecture};
 use super::fetch;
@@ -14,15 +15,15 @@ use crate::config::{Download, Engine, EngineKind};
 use crate::environment::Environment;
 use crate::failure::Failure;
 use crate::forest::engines;
+use crate::forest::server_download::{ObtainedServer, ServerDownloader};
 use crate::forest::shelf::{Programs, Shelved};
+use crate::nats_release;
 use crate::ui::progress::Progress;
 
 /// The directory of programs on the share.
 pub const BIN: &str = "bin";
 /// So many bytes of a program's SHA-256 stand in its name.
 const PREFIX: usize = 8;
-/// Where programs are looked for after PATH.
-const MORE_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
 
 /// For which machines programs are wanted.
 #[derive(Debug, Clone)]
@@ -63,14 +64,16 @@ pub struct Supplies {
 
 impl Supplies {
     /// Finds and checks them: as the command line says, else as configured, else beside morpheus and in PATH.
+    /// If that yields no supported nats-server, `downloader` provides one.
     ///
     /// # Errors
     /// [`Failure`] naming what is missing, or does not run on such machines.
-    pub fn find(
+    pub(crate) async fn find(
         args: &args::Programs,
         engine: &Engine,
         wanted: Wanted,
         env: &Environment,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Self, Failure> {
         let find = |name, given: Option<(&Path, &str)>| -> Result<Program, Failure> {
             let path = match given {
@@ -80,17 +83,21 @@ impl Supplies {
             Program::of_file(name, path, &wanted)
         };
         let agent = find("forest-agent", args.agent_binary.as_deref().map(|path| (path, "--agent-binary")))?;
-        let nats = |by: Option<(&Path, &str)>| find("nats-server", by);
+        let server = |version| find_or_download_server(version, &wanted, env, downloader);
         let (kind, program) = match (&args.forest_binary, &args.engine_binary) {
             (Some(path), _) => (EngineKind::Nimsforest, find("forest", Some((path, "--forest-binary")))?),
-            (None, Some(path)) => (EngineKind::NatsServer, nats(Some((path, "--engine-binary")))?),
+            (None, Some(path)) => {
+                (EngineKind::NatsServer, find("nats-server", Some((path, "--engine-binary")))?)
+            }
             (None, None) => {
                 let kind = kind(engine);
                 let name = program_name(kind);
                 match (&engine.download, &engine.binary, kind) {
                     (Some(download), _, _) => (kind, Program::of_url(name, download, &wanted)),
                     (None, Some(path), _) => (kind, find(name, Some((path, "engine.binary")))?),
-                    (None, None, EngineKind::NatsServer) => (kind, nats(None)?),
+                    (None, None, EngineKind::NatsServer) => {
+                        (kind, server(nats_release::DEFAULT_VERSION).await?)
+                    }
                     (None, None, EngineKind::Nimsforest) => {
                         let message = "engine.kind is nimsforest, and nothing says where it is: set engine.binary or \
                                        engine.download_url, or give --forest-binary";
@@ -101,7 +108,7 @@ impl Supplies {
         };
         let witness = match kind {
             EngineKind::NatsServer => None,
-            EngineKind::Nimsforest => Some(nats(None)?),
+            EngineKind::Nimsforest => Some(server(nats_release::NIMSFOREST_VERSION).await?),
         };
         Ok(Self { kind, agent, engine: program, witness, wanted })
     }
@@ -206,6 +213,27 @@ impl Program {
     }
 }
 
+/// Returns a supported nats-server for the nodes from this machine, or else the official release of `version`.
+async fn find_or_download_server(
+    version: Version,
+    wanted: &Wanted,
+    env: &Environment,
+    downloader: ServerDownloader<'_>,
+) -> Result<Program, Failure> {
+    let name = "nats-server";
+    let not_found = match search(name, wanted, env) {
+        Ok(path) => return Program::of_file(name, path, wanted),
+        Err(not_found) => not_found,
+    };
+    match downloader.obtain(version, wanted.architecture.name(), not_found).await? {
+        ObtainedServer::Cached(path) => Program::of_file(name, path, wanted),
+        // The digest is unknown until the download, so the dry run shows zeros. They match no file.
+        ObtainedServer::Planned(url) => {
+            Ok(Program::of_url(name, &Download { url, sha256: Sha256([0; 32]) }, wanted))
+        }
+    }
+}
+
 /// What `engine` of the configuration is about.
 fn kind(engine: &Engine) -> EngineKind {
     let named = engine
@@ -251,13 +279,12 @@ fn named(path: &Path, by: &str) -> Result<PathBuf, Failure> {
 }
 
 /// Beside morpheus, then in PATH; one that is named after the architecture goes before the plain name, and what is
-/// for other machines is passed over.
+/// for other machines is passed over. An unsupported nats-server is skipped too.
 fn search(name: &str, wanted: &Wanted, env: &Environment) -> Result<PathBuf, Failure> {
     let beside = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
-    let path = std::env::split_paths(env.get("PATH").unwrap_or_default()).collect::<Vec<_>>();
-    let dirs: Vec<PathBuf> = beside.into_iter().chain(path).chain(MORE_DIRS.map(PathBuf::from)).collect();
     let mut others = Vec::new();
-    for dir in dirs.iter().filter(|dir| dir.is_absolute()) {
+    let mut unsupported = None;
+    for dir in beside.into_iter().chain(env.binary_directories()) {
         for file in [format!("{name}-{}", wanted.architecture), name.to_owned()] {
             let path = dir.join(file);
             let is_executable =
@@ -265,14 +292,20 @@ fn search(name: &str, wanted: &Wanted, env: &Environment) -> Result<PathBuf, Fai
             if !is_executable {
                 continue;
             }
-            match elf::needs(&read(&path)?) {
-                Ok(needs) if needs.architecture == wanted.architecture => return Ok(path),
+            let contents = read(&path)?;
+            match elf::needs(&contents) {
+                Ok(needs) if needs.architecture == wanted.architecture => {
+                    match engines::require_supported_contents(&path.display().to_string(), &contents) {
+                        Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
+                        _ => return Ok(path),
+                    }
+                }
                 Ok(needs) => others.push(format!("{} is for {}", path.display(), needs.architecture)),
                 Err(err) => others.push(format!("{} {err}", path.display())),
             }
         }
     }
-    Err(missing(name, wanted, &others))
+    Err(unsupported.unwrap_or_else(|| missing(name, wanted, &others)))
 }
 
 fn missing(name: &str, wanted: &Wanted, others: &[String]) -> Failure {

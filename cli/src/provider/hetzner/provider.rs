@@ -37,6 +37,7 @@ use crate::forest::provider::{Files, Forest, Located, Provider, Restart, Span, T
 use crate::forest::ready::Awaited;
 use crate::forest::record::{Request, Worker};
 use crate::forest::report::{Absent, Orphan};
+use crate::forest::server_download::ServerDownloader;
 use crate::forest::shelf::Programs;
 use crate::forest::teardown::Fate;
 use crate::store::Store;
@@ -146,11 +147,12 @@ impl Provider for Site {
         plan: Option<&Plan>,
         more: usize,
         named: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Prepared, Failure> {
         // A planting that was cut short goes on with what is recorded of it.
         let begun = if plan.is_none() { Plan::find(registry, forest) } else { None };
         let more = if begun.is_some() { 0 } else { more };
-        let prepared = self.look_ahead(registry, plan.or(begun.as_ref()), more, named).await?;
+        let prepared = self.look_ahead(registry, plan.or(begun.as_ref()), more, named, downloader).await?;
         let is_others = prepared.said.as_ref().is_some_and(|said| said.engine == prepared.programs.engine);
         if let Some(server) = named.engine_binary.as_ref().filter(|_| plan.is_some() && !is_others) {
             engines::may_join(registry, forest, server).await?;

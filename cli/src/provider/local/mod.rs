@@ -3,7 +3,6 @@
 
 pub mod copies;
 pub mod end;
-pub mod fetched;
 pub mod launch;
 pub mod layout;
 pub mod lock;

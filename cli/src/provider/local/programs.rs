@@ -11,7 +11,9 @@ use crate::args;
 use crate::config::{Download, Engine, EngineKind};
 use crate::environment::Environment;
 use crate::failure::Failure;
-use crate::forest::record;
+use crate::forest::server_download::{ObtainedServer, ServerDownloader};
+use crate::forest::{engines, record};
+use crate::nats_release;
 
 /// Why there is one NimsForest a machine.
 pub const ONE_NIMSFOREST: &str = "NimsForest runs as one local node only, for its monitoring port 8222 is the \
@@ -40,11 +42,12 @@ impl record::Programs for Programs {
 ///
 /// # Errors
 /// [`Failure`] naming what is missing and how to get it.
-pub fn find(
+pub(crate) async fn find(
     args: &args::Programs,
     engine: &Engine,
     count: usize,
     env: &Environment,
+    downloader: ServerDownloader<'_>,
 ) -> Result<Programs, Failure> {
     let agent = agent(args, env)?;
     let (kind, binary, download) = if let Some(path) = &args.forest_binary {
@@ -52,7 +55,7 @@ pub fn find(
     } else if let Some(path) = &args.engine_binary {
         (EngineKind::NatsServer, Some(given(path, "--engine-binary")?), None)
     } else {
-        configured(engine, env)?
+        configured(engine, env, downloader).await?
     };
     if kind == EngineKind::Nimsforest && count > 1 {
         return Err(Failure::new(Reason::NotSupported, ONE_NIMSFOREST));
@@ -62,12 +65,18 @@ pub fn find(
 
 type Chosen = (EngineKind, Option<PathBuf>, Option<Download>);
 
-fn configured(engine: &Engine, env: &Environment) -> Result<Chosen, Failure> {
+async fn configured(
+    engine: &Engine,
+    env: &Environment,
+    downloader: ServerDownloader<'_>,
+) -> Result<Chosen, Failure> {
     let kind = engine.kind.unwrap_or(EngineKind::NatsServer);
     match (&engine.binary, &engine.download, kind) {
         (Some(path), None, _) => Ok((kind, Some(given(path, "engine.binary")?), None)),
         (binary, Some(download), _) => Ok((kind, binary.clone(), Some(download.clone()))),
-        (None, None, EngineKind::NatsServer) => Ok((kind, Some(nats_server(env, &MORE_DIRS)?), None)),
+        (None, None, EngineKind::NatsServer) => {
+            Ok((kind, find_or_download_server(env, downloader).await?, None))
+        }
         (None, None, EngineKind::Nimsforest) => Err(Failure::new(
             Reason::ProgramMissing,
             "engine.kind is nimsforest, and nothing says where it is: set engine.binary, or give --forest-binary",
@@ -75,23 +84,27 @@ fn configured(engine: &Engine, env: &Environment) -> Result<Chosen, Failure> {
     }
 }
 
-/// Where nats-server is looked for after PATH: distributions put it where PATH leads administrators only.
-const MORE_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/opt/nimsforest/bin"];
-
-/// Is there no nats-server for a forest with this engine, and nothing that says where one is?
-pub fn lacks_server(engine: &Engine, env: &Environment) -> bool {
-    let is_said = engine.binary.is_some() || engine.download.is_some();
-    engine.kind != Some(EngineKind::Nimsforest) && !is_said && nats_server(env, &MORE_DIRS).is_err()
-}
-
-fn nats_server(env: &Environment, more: &[&str]) -> Result<PathBuf, Failure> {
-    in_path("nats-server", env, more).ok_or_else(|| {
-        Failure::new(
-            Reason::ProgramMissing,
-            "nats-server is not in PATH: get a release (https://github.com/nats-io/nats-server/releases) and put it \
-             there, or name its file with --engine-binary",
-        )
-    })
+/// Returns the first supported nats-server in PATH, or else a downloaded one. A dry run that would have to download it
+/// gets `None`.
+async fn find_or_download_server(
+    env: &Environment,
+    downloader: ServerDownloader<'_>,
+) -> Result<Option<PathBuf>, Failure> {
+    let mut not_found = Failure::new(Reason::ProgramMissing, "nats-server is not in PATH");
+    for path in in_path("nats-server", env) {
+        match engines::version(&path).await.map(|version| version.require_supported(path.display())) {
+            Some(Err(unsupported)) => {
+                not_found = Failure::new(Reason::EngineUnsupported, unsupported.to_string())
+            }
+            // The caller reports a binary that prints no version.
+            Some(Ok(())) | None => return Ok(Some(path)),
+        }
+    }
+    not_found.message.push_str(". Put a current release in PATH, or name it with --engine-binary");
+    match downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await? {
+        ObtainedServer::Cached(path) => Ok(Some(path)),
+        ObtainedServer::Planned(_) => Ok(None),
+    }
 }
 
 fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
@@ -99,7 +112,7 @@ fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
         return given(path, "--agent-binary");
     }
     let beside = std::env::current_exe().ok().map(|exe| exe.with_file_name("forest-agent"));
-    let found = beside.filter(|path| is_executable(path)).or_else(|| in_path("forest-agent", env, &[]));
+    let found = beside.filter(|path| is_executable(path)).or_else(|| in_path("forest-agent", env).next());
     found.ok_or_else(|| {
         Failure::new(
             Reason::ProgramMissing,
@@ -119,13 +132,9 @@ pub fn given(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     Err(Failure::new(Reason::ProgramMissing, message))
 }
 
-/// Relative directories in PATH are passed over: what is found is run later, from elsewhere.
-fn in_path(name: &str, env: &Environment, more: &[&str]) -> Option<PathBuf> {
-    std::env::split_paths(env.get("PATH").unwrap_or_default())
-        .chain(more.iter().map(PathBuf::from))
-        .filter(|dir| dir.is_absolute())
-        .map(|dir| dir.join(name))
-        .find(|path| is_executable(path))
+/// Returns every executable called `name` in PATH, in order.
+fn in_path(name: &str, env: &Environment) -> impl Iterator<Item = PathBuf> {
+    env.binary_directories().into_iter().map(move |dir| dir.join(name)).filter(|path| is_executable(path))
 }
 
 /// Can the file at `path` be executed by somebody?
@@ -136,15 +145,26 @@ pub(super) fn is_executable(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ui::Ui;
 
     fn agent_is_true() -> args::Programs {
         args::Programs { agent_binary: Some("/bin/true".into()), ..args::Programs::default() }
     }
 
+    fn find(
+        args: &args::Programs,
+        engine: &Engine,
+        count: usize,
+        env: &Environment,
+    ) -> Result<Programs, Failure> {
+        let downloader = ServerDownloader { ui: &Ui::non_interactive(), env, dry_run: false };
+        futures::executor::block_on(super::find(args, engine, count, env, downloader))
+    }
+
     #[test]
     fn what_is_missing_is_named_with_a_way_to_get_it() {
-        let env = Environment::from([("PATH", "/nonexistent:relative")]);
-        let err = nats_server(&env, &["/nonexistent"]).unwrap_err();
+        let env = Environment::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
+        let err = find(&agent_is_true(), &Engine::default(), 1, &env).unwrap_err();
         assert!(err.reason == Reason::ProgramMissing && err.message.contains("nats-server/releases"));
         let args =
             args::Programs { agent_binary: Some("/nonexistent/a".into()), ..args::Programs::default() };

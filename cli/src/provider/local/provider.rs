@@ -27,6 +27,7 @@ use crate::forest::provider::{Edit, Files, Forest, Ledger, Located, Provider, Re
 use crate::forest::ready::Awaited;
 use crate::forest::record::{self, Request};
 use crate::forest::report::Orphan;
+use crate::forest::server_download::ServerDownloader;
 use crate::forest::shelf::Shelved;
 use crate::forest::teardown::{Fate, traces};
 use crate::forest::{agent, engines};
@@ -162,10 +163,11 @@ impl Provider for Local {
         plan: Option<&Plan>,
         more: usize,
         named: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Programs, Failure> {
         let Some(Plan { programs, .. }) = plan else {
             self.nobody_lives(registry, forest)?;
-            let programs = programs::find(named, &self.engine, more, &self.env)?;
+            let programs = programs::find(named, &self.engine, more, &self.env, downloader).await?;
             copies::are_themselves(&programs).await?;
             return Ok(programs);
         };

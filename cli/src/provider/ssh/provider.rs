@@ -25,6 +25,7 @@ use crate::forest::provider::{Edit, Files, Forest, Ledger, Located, Provider, Re
 use crate::forest::ready::Awaited;
 use crate::forest::record::Request;
 use crate::forest::report::{Absent, Orphan};
+use crate::forest::server_download::ServerDownloader;
 use crate::forest::shelf::{Programs, Shelved};
 use crate::forest::teardown::Fate;
 use crate::provider::hetzner::elf::Architecture;
@@ -164,13 +165,14 @@ impl Provider for Machines {
         plan: Option<&Plan>,
         more: usize,
         named: &args::Programs,
+        downloader: ServerDownloader<'_>,
     ) -> Result<Prepared, Failure> {
         // A planting that was cut short goes on with the machines that it has.
         let begun = if plan.is_none() { find_plan(registry, forest) } else { None };
         let new = if begun.is_some() { 0 } else { more };
         let (free, architecture) = self.choose(plan.or(begun.as_ref()), new, named).await?;
         let wanted = Wanted { architecture, image: String::new() };
-        let supplies = Supplies::find(named, &self.engine, wanted, &self.env)?;
+        let supplies = Supplies::find(named, &self.engine, wanted, &self.env, downloader).await?;
         let said = plan.and_then(|plan| plan.programs.as_ref());
         if said.is_some_and(|said| more > 0 && said.engine != supplies.record().engine) {
             let Some(server) = &named.engine_binary else {

@@ -36,6 +36,25 @@ fn with_ssh(laptop: &Laptop) -> impl Fn(&[&str]) -> forest_tests::cloud::Said {
 }
 
 #[test]
+fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
+    let (cloud, laptop) = well();
+    let mut plant = laptop.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
+    plant.arg(forest_tests::cloud::laptop::agent());
+    plant.env("MORPHEUS_NATS_RELEASE_URL", "http://127.0.0.1:1");
+    // `ip`, which starts morpheus in the laptop's namespace, is the only program that PATH may provide.
+    let bin = laptop.path("only-ip");
+    fs::create_dir(&bin).unwrap();
+    let ip = ["/usr/sbin/ip", "/sbin/ip"].into_iter().find(|path| fs::exists(path).unwrap()).unwrap();
+    std::os::unix::fs::symlink(ip, bin.join("ip")).unwrap();
+
+    let output = said(plant.env("PATH", bin)).exits(0);
+
+    assert!(output.out.contains("-0000000000000000 from http://127.0.0.1:1/v2."), "{}", output.out);
+    assert!(!laptop.path(".cache").exists());
+    nothing_costs(&cloud);
+}
+
+#[test]
 fn what_a_laptop_keeps_of_its_forests_is_its_owners_alone() {
     let (cloud, laptop) = well();
     let run = with_ssh(&laptop);

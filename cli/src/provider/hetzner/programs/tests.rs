@@ -3,6 +3,7 @@ use std::fs;
 use tempfile::TempDir;
 
 use super::*;
+use crate::ui::Ui;
 
 /// An ELF header of 64 bits and nothing else: an executable for this ELF machine.
 fn executable(machine: u8) -> Vec<u8> {
@@ -27,10 +28,12 @@ fn wanted(architecture: Architecture) -> Wanted {
 }
 
 fn find(dir: &TempDir, engine: &Engine, architecture: Architecture) -> Result<Supplies, Failure> {
-    let env = Environment::from([("PATH", dir.path().to_str().unwrap())]);
+    let path = dir.path().to_str().unwrap();
+    let env = Environment::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
     let args =
         args::Programs { agent_binary: Some(dir.path().join("forest-agent")), ..args::Programs::default() };
-    Supplies::find(&args, engine, wanted(architecture), &env)
+    let downloader = ServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
+    futures::executor::block_on(Supplies::find(&args, engine, wanted(architecture), &env, downloader))
 }
 
 #[test]
@@ -108,4 +111,41 @@ fn a_program_too_new_for_the_image_is_refused() {
         assert_eq!(err.reason, Reason::ProgramGlibc);
         assert!(err.message.contains(&format!("needs glibc {glibc}, and debian-11 has 2.31")), "{err}");
     }
+}
+
+#[test]
+fn download_is_offered_for_the_architecture_of_the_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&dir, "forest-agent", ARM);
+    put(&dir, "nats-server", X86);
+
+    let err = find(&dir, &Engine::default(), Architecture::Arm).unwrap_err();
+
+    let archive = format!("nats-server-v{}-linux-arm64.tar.gz", nats_release::DEFAULT_VERSION);
+    assert!(err.message.contains(&archive) && err.message.contains("--yes"), "{err}");
+}
+
+#[test]
+fn cached_release_replaces_an_unsupported_server_in_path() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&dir, "forest-agent", ARM);
+    let build_info = b"mod\tgithub.com/nats-io/nats-server/v2\tv2.10.27\t\n".to_vec();
+    fs::write(put(&dir, "nats-server", ARM), [executable(ARM), build_info].concat()).unwrap();
+    fs::create_dir(dir.path().join("morpheus")).unwrap();
+    let cached = put(&dir, &format!("morpheus/nats-server-{}-aarch64", nats_release::DEFAULT_VERSION), ARM);
+
+    let supplies = find(&dir, &Engine::default(), Architecture::Arm).unwrap();
+
+    assert_eq!(supplies.engine.source, Source::File(cached));
+}
+
+#[test]
+fn witness_download_has_the_minor_version_of_nimsforest() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&dir, "forest-agent", X86);
+    let engine = Engine { binary: Some(put(&dir, "nims", X86)), ..Engine::default() };
+
+    let err = find(&dir, &engine, Architecture::X86).unwrap_err();
+
+    assert!(err.message.contains("releases/download/v2.12."), "{err}");
 }

@@ -1,0 +1,123 @@
+//! Downloads one file over HTTP into memory, with timeouts, a size limit and no insecure redirects.
+
+use std::time::Duration;
+
+use forest_core::error::innermost;
+use reqwest::StatusCode;
+use reqwest::redirect::Policy;
+use url::{Host, Url};
+
+/// Size limit for a download. It stops an endless response from exhausting memory.
+pub const MAX_DOWNLOAD_BYTES: usize = 512 << 20;
+const MAX_REDIRECTS: usize = 10;
+
+/// The reason that a download failed. It never contains the URL, which may hold a token.
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError {
+    /// The connection failed, timed out or closed early, or a redirect was refused.
+    #[error("{0}")]
+    Transfer(String),
+    #[error("HTTP {0}")]
+    Status(StatusCode),
+    #[error("the response is larger than {} MiB", MAX_DOWNLOAD_BYTES >> 20)]
+    TooLarge,
+}
+
+impl From<reqwest::Error> for DownloadError {
+    fn from(err: reqwest::Error) -> Self {
+        Self::Transfer(innermost(&err.without_url()))
+    }
+}
+
+/// How well a connection is protected against tampering, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    Unprotected,
+    /// Plain HTTP that does not leave this machine.
+    Loopback,
+    Tls,
+}
+
+impl Protection {
+    /// Returns the protection of a connection to `url`.
+    pub fn of(url: &Url) -> Self {
+        match (url.scheme(), url.host()) {
+            ("https", _) => Self::Tls,
+            ("http", Some(Host::Ipv4(ip))) if ip.is_loopback() => Self::Loopback,
+            ("http", Some(Host::Ipv6(ip))) if ip.is_loopback() => Self::Loopback,
+            ("http", Some(Host::Domain("localhost"))) => Self::Loopback,
+            _ => Self::Unprotected,
+        }
+    }
+}
+
+/// Returns the body of `url`. The request is not retried.
+///
+/// `timeout` applies to connecting and to each read, not to the whole transfer. `on_progress` receives the number of
+/// bytes so far and the total, which is 0 if the server does not announce it.
+///
+/// # Errors
+/// [`DownloadError`] if the transfer fails, the status is not 2xx, or the body exceeds [`MAX_DOWNLOAD_BYTES`].
+pub async fn get(
+    url: &Url,
+    timeout: Duration,
+    mut on_progress: impl FnMut(u64, u64),
+) -> Result<Vec<u8>, DownloadError> {
+    let redirects = Policy::custom(|attempt| match check_redirect(attempt.previous(), attempt.url()) {
+        Ok(()) => attempt.follow(),
+        Err(reason) => attempt.error(reason),
+    });
+    let mut client =
+        reqwest::Client::builder().connect_timeout(timeout).read_timeout(timeout).redirect(redirects);
+    if Protection::of(url) == Protection::Loopback {
+        // A proxy would carry the unencrypted request off this machine.
+        client = client.no_proxy();
+    }
+    let mut response = client.build()?.get(url.clone()).send().await?;
+    if !response.status().is_success() {
+        return Err(DownloadError::Status(response.status()));
+    }
+    let total = response.content_length().unwrap_or_default();
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        if body.len() > MAX_DOWNLOAD_BYTES {
+            return Err(DownloadError::TooLarge);
+        }
+        on_progress(body.len() as u64, total);
+    }
+    Ok(body)
+}
+
+/// Allows a redirect unless it weakens the connection. GitHub redirects every release file to another host.
+fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
+    if visited.len() > MAX_REDIRECTS {
+        return Err("too many redirects");
+    }
+    if visited.iter().any(|url| Protection::of(url) > Protection::of(next)) {
+        return Err("refused a redirect to an unencrypted connection");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn follows(from: &str, to: &str) -> bool {
+        check_redirect(&[from.parse().unwrap()], &to.parse().unwrap()).is_ok()
+    }
+
+    #[test]
+    fn redirect_from_https_to_http_is_refused() {
+        assert!(!follows("https://a.example/file", "http://a.example/file"));
+        assert!(!follows("https://a.example/file", "http://127.0.0.1/file"));
+    }
+
+    #[test]
+    fn redirect_that_keeps_or_adds_protection_is_followed() {
+        assert!(follows("https://a.example/file", "https://b.example/file"));
+        assert!(follows("http://a.example/file", "http://b.example/file"));
+        assert!(follows("http://[::1]/file", "https://b.example/file"));
+    }
+}

@@ -1,0 +1,96 @@
+//! Provides a nats-server when none is configured or installed: from the cache, or by offering to download it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::version::Version;
+use url::Url;
+
+use crate::environment::Environment;
+use crate::failure::{Failure, chain};
+use crate::files;
+use crate::nats_release::{self, BASE_URL_VARIABLE, Release, ReleaseError};
+use crate::ui::Ui;
+
+/// Maximum wait for a connection, and for each read.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Downloads official nats-server releases with the user's consent.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerDownloader<'a> {
+    pub(crate) ui: &'a Ui,
+    pub(crate) env: &'a Environment,
+    /// If set, nothing is asked, downloaded or written.
+    pub(crate) dry_run: bool,
+}
+
+/// The result of [`ServerDownloader::obtain`].
+#[derive(Debug)]
+pub(crate) enum ObtainedServer {
+    /// The path of a verified binary in the cache.
+    Cached(PathBuf),
+    /// The URL that a real run would download. Only a dry run returns this.
+    Planned(Url),
+}
+
+impl ServerDownloader<'_> {
+    /// Returns nats-server `version` for Linux on `architecture` (`x86_64` or `aarch64`).
+    ///
+    /// `not_found` is the result of the caller's own search. Its message says what was found and how to provide a
+    /// server by hand. It becomes the error if the user declines or cannot be asked.
+    ///
+    /// # Errors
+    /// [`Failure`] without consent, or if the release cannot be downloaded, verified or stored.
+    pub(crate) async fn obtain(
+        &self,
+        version: Version,
+        architecture: &str,
+        not_found: Failure,
+    ) -> Result<ObtainedServer, Failure> {
+        let Some(cache) = self.env.xdg("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus")) else {
+            return Err(not_found);
+        };
+        let path = cache.join(format!("nats-server-{version}-{architecture}"));
+        if path.is_file() {
+            return Ok(ObtainedServer::Cached(path));
+        }
+        let release = Release::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
+            .map_err(|err| download_failure(&err, &not_found))?;
+        let url = release.url();
+        if self.dry_run {
+            self.ui.tell(&format!("note: {not_found}. Without --dry-run, morpheus offers to download {url}"));
+            return Ok(ObtainedServer::Planned(url.clone()));
+        }
+        if !self.ui.agrees(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
+            let message = format!("{not_found}. To download {url} instead, run the command again with --yes");
+            return Err(Failure::new(not_found.reason, message));
+        }
+
+        let label = format!("downloading nats-server {version}");
+        let mut progress = self.ui.progress();
+        let downloaded =
+            release.download(NETWORK_TIMEOUT, |done, total| progress.part(&label, done, total)).await;
+        progress.end(&label, if downloaded.is_ok() { "checksum verified" } else { "failed" });
+        let binary = downloaded.map_err(|err| download_failure(&err, &not_found))?;
+        files::make_dir(&cache)?;
+        nats_release::write_executable(&path, &binary).map_err(|err| Failure::state("write", &path, &err))?;
+        Ok(ObtainedServer::Cached(path))
+    }
+}
+
+fn download_failure(err: &ReleaseError, not_found: &Failure) -> Failure {
+    let reason = match err {
+        ReleaseError::InvalidBaseUrl => return Failure::new(Reason::ConfigInvalid, err.to_string()),
+        ReleaseError::UnsupportedArchitecture(_) => return not_found.clone(),
+        ReleaseError::MissingChecksum { .. } | ReleaseError::ChecksumMismatch { .. } => {
+            Reason::DownloadSha256
+        }
+        ReleaseError::Download { .. } | ReleaseError::InvalidArchive { .. } => Reason::DownloadFailed,
+    };
+    let message = format!(
+        "{}. Nothing was installed. Try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH",
+        chain(err)
+    );
+    Failure::new(reason, message)
+}

@@ -1,0 +1,123 @@
+//! A loopback HTTP server with the layout of the nats-server releases on GitHub.
+
+use std::collections::HashMap;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use forest_core::program::Sha256;
+use morpheus::nats_release::DEFAULT_VERSION;
+
+/// The contents of the binary in a valid archive.
+pub(crate) const SERVER_BINARY: &[u8] = include_bytes!("../fake-nats-server");
+
+/// The server's response for one path.
+#[derive(Clone)]
+pub(crate) enum Response {
+    File(Vec<u8>),
+    /// Announces the whole file, but closes the connection after half of it.
+    Interrupted(Vec<u8>),
+    Redirect(String),
+}
+
+#[derive(Default)]
+struct State {
+    responses: HashMap<String, Response>,
+    request_count: usize,
+}
+
+pub(crate) struct ReleaseServer {
+    base_url: String,
+    state: Arc<Mutex<State>>,
+}
+
+impl ReleaseServer {
+    /// Starts a server with a valid release for this machine's architecture.
+    pub(crate) fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let base_url = format!("http://{}/releases", listener.local_addr().expect("a local address"));
+        let state = Arc::default();
+        let server = Self { base_url, state: Arc::clone(&state) };
+        std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| respond(&stream, &state)));
+        server.publish(&valid_archive());
+        server
+    }
+
+    pub(crate) fn base_url(&self) -> &str {
+        &self.base_url
+    }
+
+    pub(crate) fn request_count(&self) -> usize {
+        self.state.lock().expect("the state").request_count
+    }
+
+    /// Serves `archive` with a matching checksum.
+    pub(crate) fn publish(&self, archive: &[u8]) {
+        let checksums = format!(
+            "{}  nats-server-v{DEFAULT_VERSION}-darwin-arm64.tar.gz\n{}  {}\n",
+            Sha256::of("another platform"),
+            Sha256::of(archive),
+            archive_name()
+        );
+        self.serve("SHA256SUMS", Response::File(checksums.into_bytes()));
+        self.serve(&archive_name(), Response::File(archive.to_vec()));
+    }
+
+    /// Sets the response for a file of the release. Like GitHub, the server first redirects to another path.
+    pub(crate) fn serve(&self, file: &str, response: Response) {
+        let asset = format!("/assets/{file}?signature=abc");
+        let responses = &mut self.state.lock().expect("the state").responses;
+        responses.insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), Response::Redirect(asset.clone()));
+        responses.insert(asset, response);
+    }
+}
+
+/// Returns the file name of the archive for this machine's architecture.
+pub(crate) fn archive_name() -> String {
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    format!("nats-server-v{DEFAULT_VERSION}-linux-{architecture}.tar.gz")
+}
+
+pub(crate) fn valid_archive() -> Vec<u8> {
+    gzip(&tar_of(&[("LICENSE", b"license text"), ("nats-server", SERVER_BINARY)]))
+}
+
+/// Returns an uncompressed archive with these files in the release's top-level directory.
+pub(crate) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+    let directory = archive_name().replace(".tar.gz", "");
+    let mut builder = tar::Builder::new(Vec::new());
+    for (name, contents) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(contents.len() as u64);
+        header.set_mode(0o755);
+        builder.append_data(&mut header, format!("{directory}/{name}"), *contents).expect("a tar entry");
+    }
+    builder.into_inner().expect("a tar archive")
+}
+
+pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(bytes).expect("a write to memory");
+    encoder.finish().expect("a write to memory")
+}
+
+fn respond(mut stream: &TcpStream, state: &Mutex<State>) {
+    let lines = BufReader::new(stream).lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let mut state = state.lock().expect("the state");
+    state.request_count += 1;
+    let (status_and_header, body): (String, &[u8]) = match state.responses.get(path) {
+        Some(Response::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
+        Some(Response::Interrupted(file)) => {
+            (format!("200 OK\r\nContent-Length: {}", file.len()), &file[..file.len() / 2])
+        }
+        Some(Response::Redirect(location)) => (format!("302 Found\r\nLocation: {location}"), &[]),
+        None => ("404 Not Found".to_owned(), &[]),
+    };
+    let head = format!("HTTP/1.1 {status_and_header}\r\nConnection: close\r\n\r\n");
+    // The client may close the connection as soon as it has seen a redirect or an error.
+    let _ = stream.write_all(&[head.as_bytes(), body].concat());
+}

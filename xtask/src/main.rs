@@ -9,6 +9,7 @@ mod cli;
 mod demo;
 #[cfg(any(test, feature = "manual"))]
 mod manual;
+mod nats_server;
 mod workspace;
 
 use std::process::ExitCode;

@@ -1,0 +1,80 @@
+use forest_core::program::Sha256;
+
+use super::*;
+
+const VERSION: Version = Version::new(2, 15, 1);
+
+const WORKING: Source = Source { name: "working", fetch: fake_server };
+const OUTDATED: Source =
+    Source { name: "outdated", fetch: |_, scratch| fake_server(Version::new(2, 14, 0), scratch) };
+const OFFLINE: Source = Source { name: "offline", fetch: |_, _| Err(anyhow!("no route to host").into()) };
+const TAMPERED: Source = Source {
+    name: "tampered",
+    fetch: |_, _| {
+        let url = "https://mirror.example/archive".to_owned();
+        Err(ReleaseError::ChecksumMismatch { url, expected: Sha256::of("a"), actual: Sha256::of("b") }.into())
+    },
+};
+
+fn fake_server(version: Version, scratch: &Path) -> Result<PathBuf, SourceError> {
+    // A child process writes the file. If this process did, a concurrent fork could inherit the open descriptor, and
+    // executing the file would fail with ETXTBSY.
+    let script = format!("printf '#!/bin/sh\\necho nats-server: v{version}\\n' >server && chmod +x server");
+    run(Command::new("sh").args(["-c", &script]).current_dir(scratch))?;
+    Ok(scratch.join("server"))
+}
+
+fn file_count(directory: &Path) -> usize {
+    fs::read_dir(directory).unwrap().count()
+}
+
+#[test]
+fn first_source_with_the_pinned_version_is_installed() {
+    let tools = tempfile::tempdir().unwrap();
+
+    let binary = install_from(&[OFFLINE, OUTDATED, WORKING, TAMPERED], VERSION, tools.path()).unwrap();
+
+    assert_eq!(binary, tools.path().join("nats-server-2.15.1"));
+    assert!(fs::read_to_string(binary).unwrap().contains("v2.15.1"));
+    assert_eq!(file_count(tools.path()), 1);
+}
+
+#[test]
+fn installed_binary_is_returned_without_asking_a_source() {
+    let tools = tempfile::tempdir().unwrap();
+    let installed = install_from(&[WORKING], VERSION, tools.path()).unwrap();
+
+    assert_eq!(install_from(&[TAMPERED], VERSION, tools.path()).unwrap(), installed);
+}
+
+#[test]
+fn checksum_mismatch_does_not_fall_through() {
+    let tools = tempfile::tempdir().unwrap();
+
+    let error = install_from(&[TAMPERED, WORKING], VERSION, tools.path()).unwrap_err();
+
+    assert_eq!(error.to_string(), "nats-server 2.15.1 from tampered failed verification");
+    assert_eq!(file_count(tools.path()), 0);
+}
+
+#[test]
+fn error_lists_the_reason_of_each_source() {
+    let tools = tempfile::tempdir().unwrap();
+
+    let message = install_from(&[OFFLINE, OUTDATED], VERSION, tools.path()).unwrap_err().to_string();
+
+    assert!(message.contains("offline: no route to host"), "{message}");
+    assert!(message.contains("outdated: it has version 2.14.0"), "{message}");
+    assert_eq!(file_count(tools.path()), 0);
+}
+
+#[test]
+fn tool_failure_is_a_verification_failure_only_if_its_output_says_so() {
+    let classify = |stderr: &str| {
+        let error = run(Command::new("sh").args(["-c", "echo \"$0\" >&2; exit 100", stderr])).unwrap_err();
+        classify_failure(error, &["Hash Sum mismatch"])
+    };
+
+    assert!(matches!(classify("E: Failed to fetch\n  Hash Sum mismatch"), SourceError::Verification(_)));
+    assert!(matches!(classify("E: Failed to fetch\n  404 Not Found"), SourceError::Unavailable(_)));
+}

@@ -1,0 +1,155 @@
+//! `xtask test`: installs what a test tier needs and runs its test targets with `cargo test`.
+//!
+//! The runner adds four things to Cargo: it installs prerequisites, rejects a filter that selects nothing, reports
+//! flaky tests, and stops the processes that interrupted tests leave behind.
+
+mod cargo_test;
+mod orphans;
+mod report;
+mod tier;
+
+use std::num::NonZeroU32;
+use std::process::Command;
+
+use anyhow::{Context as _, bail, ensure};
+
+use self::report::TestReport;
+use self::tier::{TestSuite, TestTier};
+use crate::nats_server::{self, PinnedServer};
+use crate::{interrupt, system_packages, workspace};
+
+/// Arguments of `xtask test`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TestArgs {
+    /// The tier to run
+    tier: TestTier,
+    /// Run only the tests whose names contain one of these words, and no virtual machines
+    filters: Vec<String>,
+    /// Run the tests this many times without retries, and stop at the first failure
+    #[arg(long, value_name = "N")]
+    repeat: Option<NonZeroU32>,
+    /// Keep this many threads busy during the run, to provoke races
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    busy_threads: u8,
+    /// Install what the tier needs, and run nothing
+    #[arg(long)]
+    prepare_only: bool,
+}
+
+/// Runs a test tier.
+///
+/// # Errors
+/// Fails if a prerequisite cannot be installed, a filter selects no test, a test fails or the run is interrupted.
+pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
+    let with_vms = args.filters.is_empty() && args.tier.needs_root();
+    prepare(args.tier, with_vms)?;
+    if args.prepare_only {
+        return Ok(());
+    }
+    reject_unmatched_filters(args.tier, &args.filters)?;
+
+    interrupt::defer()?;
+    orphans::adopt()?;
+    for _ in 0..args.busy_threads {
+        std::thread::spawn(|| {
+            loop {
+                std::hint::spin_loop();
+            }
+        });
+    }
+
+    let mut total = TestReport::default();
+    for _ in 0..args.repeat.map_or(1, NonZeroU32::get) {
+        for suite in args.tier.suites() {
+            let mut report = cargo_test::execute(suite.command(&args.filters))?;
+            if suite.allows_retry() && args.repeat.is_none() && !report.failed.is_empty() {
+                println!("Running the failed tests again, one at a time.");
+                let retry = cargo_test::execute(suite.retry_command(&report.failed))?;
+                report.apply_retry(retry);
+            }
+            total.add(report);
+        }
+        if !total.failed.is_empty() {
+            break;
+        }
+    }
+    let vms = if with_vms { run_vms(args.tier, &mut total) } else { Ok(()) };
+    print!("\n{total}");
+    if let Some(name) = total.failed.first() {
+        bail!("tests failed; to run one again: make {} FILTER={name}", args.tier.make_target());
+    }
+    vms
+}
+
+fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
+    ensure!(
+        !tier.needs_root() || rustix::process::geteuid().is_root(),
+        "these tests create namespaces and mounts, so they need root; `make test` runs without it"
+    );
+    nats_server::install(PinnedServer::Newest)?;
+    nats_server::install(PinnedServer::OldestSupported)?;
+    if !tier.needs_root() {
+        return Ok(());
+    }
+    let with_vms = with_vms && tier::VMS_ARE_SUPPORTED;
+    system_packages::install(&tier.packages(with_vms))?;
+    nats_server::install(PinnedServer::Legacy)?;
+    if tier == TestTier::Full {
+        run_in_workspace("tools/install.sh", &["webdav"])?;
+    }
+    if with_vms {
+        run_in_workspace("tools/vm-image.sh", &[])?;
+    }
+    Ok(())
+}
+
+/// Fails if a filter selects no test. Cargo would report such a run as passed, which hides a typo.
+fn reject_unmatched_filters(tier: TestTier, filters: &[String]) -> anyhow::Result<()> {
+    if filters.is_empty() {
+        return Ok(());
+    }
+    let names = test_names(tier.suites())?;
+    let is_unmatched = |filter: &&String| !names.iter().any(|name| name.contains(filter.as_str()));
+    let Some(filter) = filters.iter().find(is_unmatched) else { return Ok(()) };
+    for other in [TestTier::Default, TestTier::System, TestTier::Full] {
+        if test_names(other.suites())?.iter().any(|name| name.contains(filter.as_str())) {
+            bail!("\"{filter}\" selects tests of another tier; run: make {} FILTER={filter}", other.make_target());
+        }
+    }
+    bail!("no test name contains \"{filter}\"; to list the names: cargo test -- --list")
+}
+
+fn test_names(suites: &[TestSuite]) -> anyhow::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for suite in suites {
+        let mut selected = cargo_test::list(suite.command(&[]))?;
+        if *suite == TestSuite::Offline {
+            // A listing includes the ignored tests, which belong to the other suites.
+            let mut command = suite.command(&[]);
+            command.arg("--ignored");
+            let ignored = cargo_test::list(command)?;
+            selected.retain(|name| !ignored.contains(name));
+        }
+        names.extend(selected);
+    }
+    Ok(names)
+}
+
+fn run_vms(tier: TestTier, report: &mut TestReport) -> anyhow::Result<()> {
+    if !tier::VMS_ARE_SUPPORTED {
+        report.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());
+        return Ok(());
+    }
+    run_in_workspace("cargo", &["build", "--locked", "--workspace", "--all-targets", "--all-features"])?;
+    for scenarios in tier.vm_runs() {
+        run_in_workspace("tools/vm.sh", scenarios)?;
+    }
+    Ok(())
+}
+
+fn run_in_workspace(program: &str, args: &[&str]) -> anyhow::Result<()> {
+    let status = Command::new(program).args(args).current_dir(workspace::root()).status();
+    let status = status.with_context(|| format!("failed to start {program}"))?;
+    ensure!(status.success(), "`{program} {}` failed ({status}); its output is above", args.join(" "));
+    Ok(())
+}

@@ -1,0 +1,55 @@
+//! Stops the processes that tests leave behind.
+//!
+//! Agents and their servers are designed to outlive the process that started them, and an interrupted test cannot
+//! clean up. This process becomes their subreaper (see `PR_SET_CHILD_SUBREAPER` in prctl(2)), so it finds them among
+//! its own children and never signals an unrelated process.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait, waitpid};
+
+/// A process that is blocked on a dead file system does not exit even when it is killed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Makes this process the parent of every descendant whose own parent exits.
+pub(super) fn adopt() -> anyhow::Result<()> {
+    set_child_subreaper(Some(getpid())).context("failed to become a subreaper")
+}
+
+/// Collects the children that have exited, as init would, and returns the status of `pid` if it is among them.
+pub(super) fn reap(pid: u32) -> Option<WaitStatus> {
+    while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+        if u32::try_from(child.as_raw_pid()) == Ok(pid) {
+            return Some(status);
+        }
+    }
+    None
+}
+
+/// Kills all descendants. It repeats, because the children of a killed process are adopted next.
+///
+/// # Errors
+/// Fails if a process is still there after [`EXIT_TIMEOUT`].
+pub(super) fn kill_all() -> anyhow::Result<()> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        let remaining = children();
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "test processes did not exit after SIGKILL: {remaining:?}");
+        for child in remaining {
+            let _ = kill_process(child, Signal::KILL);
+            let _ = waitpid(Some(child), WaitOptions::NOHANG);
+        }
+        std::thread::yield_now();
+    }
+}
+
+fn children() -> Vec<Pid> {
+    let own_pid = getpid().as_raw_pid();
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let stats = processes.filter_map(|process| process.stat().ok());
+    stats.filter(|stat| stat.ppid == own_pid).filter_map(|stat| Pid::from_raw(stat.pid)).collect()
+}

@@ -1,0 +1,140 @@
+//! The test tiers: which Cargo test targets each one runs, and what it needs from the machine.
+
+use std::process::Command;
+
+use crate::workspace;
+
+/// Debian builds User-Mode Linux, which runs the virtual machines, only for x86.
+pub(super) const VMS_ARE_SUPPORTED: bool = cfg!(target_arch = "x86_64");
+
+const SYSTEM_TEST_PACKAGES: &[&str] = &[
+    "apache2-bin",
+    "bash",
+    "binutils",
+    "iproute2",
+    "libfaketime",
+    "mount",
+    "nftables",
+    "openssh-client",
+    "openssh-server",
+    "openssl",
+    "python3",
+    "systemd",
+    "tcpdump",
+    "ufw",
+    "util-linux",
+];
+const VM_PACKAGES: &[&str] =
+    &["apache2", "e2fsprogs", "mmdebstrap", "samba", "uml-utilities", "user-mode-linux", "xorriso"];
+const WEBDAV_SERVER_PACKAGES: &[&str] =
+    &["libnginx-mod-http-dav-ext", "lighttpd-mod-webdav", "nginx", "python3-pip", "rclone"];
+
+/// The set of tests behind one `make` target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum TestTier {
+    /// Everything that `cargo test` runs, and the tests with real nats-servers. Needs no root
+    Default,
+    /// The tests that need root or system packages, and one virtual machine scenario
+    System,
+    /// Both other tiers, the slow and repeated scenarios, and all regular virtual machine scenarios
+    Full,
+}
+
+impl TestTier {
+    pub(super) fn make_target(self) -> &'static str {
+        match self {
+            Self::Default => "test",
+            Self::System => "test-system",
+            Self::Full => "test-full",
+        }
+    }
+
+    pub(super) fn needs_root(self) -> bool {
+        self != Self::Default
+    }
+
+    pub(super) fn suites(self) -> &'static [TestSuite] {
+        match self {
+            Self::Default => &[TestSuite::Offline, TestSuite::Nats],
+            Self::System => &[TestSuite::System],
+            Self::Full => &[TestSuite::Offline, TestSuite::Nats, TestSuite::System, TestSuite::Slow],
+        }
+    }
+
+    /// Returns the Debian packages that the tier needs.
+    pub(super) fn packages(self, with_vms: bool) -> Vec<&'static str> {
+        let mut packages = Vec::new();
+        if self.needs_root() {
+            packages.extend(SYSTEM_TEST_PACKAGES);
+        }
+        if self == Self::Full {
+            packages.extend(WEBDAV_SERVER_PACKAGES);
+        }
+        if with_vms {
+            packages.extend(VM_PACKAGES);
+        }
+        packages
+    }
+
+    /// Returns the scenario names for each run of `tools/vm.sh`. An empty list selects the regular scenarios.
+    pub(super) fn vm_runs(self) -> &'static [&'static [&'static str]] {
+        match self {
+            Self::Default => &[],
+            Self::System => &[&["power-on"]],
+            Self::Full => &[&[]],
+        }
+    }
+}
+
+/// One invocation of `cargo test`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TestSuite {
+    /// Every test of the workspace that is not marked as ignored.
+    Offline,
+    /// The test target `nats`.
+    Nats,
+    /// The test targets `system` and `webdav`.
+    System,
+    /// The test target `slow`.
+    Slow,
+}
+
+impl TestSuite {
+    /// Returns the command that runs the tests whose names contain one of `filters`, or all tests without a filter.
+    /// Arguments that are appended go to the test harness.
+    pub(super) fn command(self, filters: &[String]) -> Command {
+        let targets: &[&str] = match self {
+            Self::Offline => &[],
+            Self::Nats => &["nats"],
+            Self::System => &["system", "webdav"],
+            Self::Slow => &["slow"],
+        };
+        let mut command = Command::new("cargo");
+        command.current_dir(workspace::root());
+        command.args(["test", "--locked", "--workspace", "--no-fail-fast"]);
+        for target in targets {
+            command.args(["--test", target]);
+        }
+        command.arg("--");
+        if self == Self::Offline {
+            // One line per test would bury the result, with hundreds of "ignored" for tests that run next.
+            command.arg("--format=terse");
+        } else {
+            command.arg("--ignored");
+        }
+        command.args(filters);
+        command
+    }
+
+    /// Returns the command that runs exactly the tests `names`, one at a time.
+    pub(super) fn retry_command(self, names: &[String]) -> Command {
+        let mut command = self.command(names);
+        command.args(["--exact", "--test-threads=1"]);
+        command
+    }
+
+    /// Returns whether a failed test runs a second time. `make test` has no retries, because a race seldom shows twice.
+    pub(super) fn allows_retry(self) -> bool {
+        matches!(self, Self::System | Self::Slow)
+    }
+}

@@ -8,6 +8,13 @@ use crate::nats_server::{self, PinnedServer};
 pub(crate) enum Task {
     /// Show a three-node forest and a single agent, using the two programs next to this executable.
     Demo,
+    /// Run a test tier, after installing what it needs.
+    Test(crate::test_runner::TestArgs),
+    /// Run scenarios on virtual machines, after installing what they need. Needs root.
+    Vm {
+        /// The scenarios to run. The default is all regular ones.
+        scenarios: Vec<String>,
+    },
     /// Install the newest and the oldest supported nats-server into .tools/ and print their paths.
     Tools,
     /// Regenerate docs/commands.md from the command lines of both programs.
@@ -26,6 +33,8 @@ impl Task {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Demo => crate::demo::run(),
+            Self::Test(args) => crate::test_runner::run(&args),
+            Self::Vm { scenarios } => crate::vm_runner::run(&scenarios),
             Self::Tools => install_servers(),
             #[cfg(feature = "manual")]
             Self::Manual => crate::manual::write_command_reference(),

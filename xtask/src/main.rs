@@ -7,9 +7,13 @@
 
 mod cli;
 mod demo;
+mod interrupt;
 #[cfg(any(test, feature = "manual"))]
 mod manual;
 mod nats_server;
+mod system_packages;
+mod test_runner;
+mod vm_runner;
 mod workspace;
 
 use std::process::ExitCode;

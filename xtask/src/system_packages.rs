@@ -27,7 +27,7 @@ pub(crate) fn install(packages: &[&str]) -> anyhow::Result<()> {
     for package in packages {
         let query = Command::new("dpkg-query").args(["-W", "-f=${db:Status-Status}", package]).output();
         let query = query.context("failed to run dpkg-query; this command needs Debian or Ubuntu")?;
-        if query.stdout != b"installed" {
+        if query.stdout != b"installed" && !missing.contains(package) {
             missing.push(*package);
         }
     }

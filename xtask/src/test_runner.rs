@@ -9,14 +9,13 @@ mod report;
 mod tier;
 
 use std::num::NonZeroU32;
-use std::process::Command;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 
 use self::report::TestReport;
 use self::tier::{TestSuite, TestTier};
 use crate::nats_server::{self, PinnedServer};
-use crate::{interrupt, system_packages, workspace};
+use crate::{interrupt, system_packages, vm_runner, workspace};
 
 /// Arguments of `xtask test`.
 #[derive(Debug, clap::Args)]
@@ -41,8 +40,12 @@ pub(crate) struct TestArgs {
 /// # Errors
 /// Fails if a prerequisite cannot be installed, a filter selects no test, a test fails or the run is interrupted.
 pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
-    let with_vms = args.filters.is_empty() && args.tier.needs_root();
-    prepare(args.tier, with_vms)?;
+    let mut total = TestReport::default();
+    let mut vm_scenarios = args.tier.vm_scenarios().filter(|_| args.filters.is_empty());
+    if vm_scenarios.take_if(|_| !vm_runner::IS_SUPPORTED).is_some() {
+        total.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());
+    }
+    prepare(args.tier, vm_scenarios.is_some())?;
     if args.prepare_only {
         return Ok(());
     }
@@ -58,7 +61,6 @@ pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
         });
     }
 
-    let mut total = TestReport::default();
     for _ in 0..args.repeat.map_or(1, NonZeroU32::get) {
         for suite in args.tier.suites() {
             let mut report = cargo_test::execute(suite.command(&args.filters))?;
@@ -73,7 +75,7 @@ pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
             break;
         }
     }
-    let vms = if with_vms { run_vms(args.tier, &mut total) } else { Ok(()) };
+    let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios));
     print!("\n{total}");
     if let Some(name) = total.failed.first() {
         bail!("tests failed; to run one again: make {} FILTER={name}", args.tier.make_target());
@@ -91,14 +93,14 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     if !tier.needs_root() {
         return Ok(());
     }
-    let with_vms = with_vms && tier::VMS_ARE_SUPPORTED;
-    system_packages::install(&tier.packages(with_vms))?;
+    let vm_packages = if with_vms { vm_runner::PACKAGES } else { &[] };
+    system_packages::install(&[&tier.packages(), vm_packages].concat())?;
     nats_server::install(PinnedServer::Legacy)?;
     if tier == TestTier::Full {
-        run_in_workspace("tools/install.sh", &["webdav"])?;
+        workspace::run("tools/install.sh", &["webdav"])?;
     }
     if with_vms {
-        run_in_workspace("tools/vm-image.sh", &[])?;
+        vm_runner::build_image()?;
     }
     Ok(())
 }
@@ -133,23 +135,4 @@ fn test_names(suites: &[TestSuite]) -> anyhow::Result<Vec<String>> {
         names.extend(selected);
     }
     Ok(names)
-}
-
-fn run_vms(tier: TestTier, report: &mut TestReport) -> anyhow::Result<()> {
-    if !tier::VMS_ARE_SUPPORTED {
-        report.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());
-        return Ok(());
-    }
-    run_in_workspace("cargo", &["build", "--locked", "--workspace", "--all-targets", "--all-features"])?;
-    for scenarios in tier.vm_runs() {
-        run_in_workspace("tools/vm.sh", scenarios)?;
-    }
-    Ok(())
-}
-
-fn run_in_workspace(program: &str, args: &[&str]) -> anyhow::Result<()> {
-    let status = Command::new(program).args(args).current_dir(workspace::root()).status();
-    let status = status.with_context(|| format!("failed to start {program}"))?;
-    ensure!(status.success(), "`{program} {}` failed ({status}); its output is above", args.join(" "));
-    Ok(())
 }

@@ -4,9 +4,6 @@ use std::process::Command;
 
 use crate::workspace;
 
-/// Debian builds User-Mode Linux, which runs the virtual machines, only for x86.
-pub(super) const VMS_ARE_SUPPORTED: bool = cfg!(target_arch = "x86_64");
-
 const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "apache2-bin",
     "bash",
@@ -24,8 +21,6 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "ufw",
     "util-linux",
 ];
-const VM_PACKAGES: &[&str] =
-    &["apache2", "e2fsprogs", "mmdebstrap", "samba", "uml-utilities", "user-mode-linux", "xorriso"];
 const WEBDAV_SERVER_PACKAGES: &[&str] =
     &["libnginx-mod-http-dav-ext", "lighttpd-mod-webdav", "nginx", "python3-pip", "rclone"];
 
@@ -62,7 +57,7 @@ impl TestTier {
     }
 
     /// Returns the Debian packages that the tier needs.
-    pub(super) fn packages(self, with_vms: bool) -> Vec<&'static str> {
+    pub(super) fn packages(self) -> Vec<&'static str> {
         let mut packages = Vec::new();
         if self.needs_root() {
             packages.extend(SYSTEM_TEST_PACKAGES);
@@ -70,18 +65,15 @@ impl TestTier {
         if self == Self::Full {
             packages.extend(WEBDAV_SERVER_PACKAGES);
         }
-        if with_vms {
-            packages.extend(VM_PACKAGES);
-        }
         packages
     }
 
-    /// Returns the scenario names for each run of `tools/vm.sh`. An empty list selects the regular scenarios.
-    pub(super) fn vm_runs(self) -> &'static [&'static [&'static str]] {
+    /// Returns the names of the tier's virtual machine scenarios. An empty list selects all regular scenarios.
+    pub(super) fn vm_scenarios(self) -> Option<Vec<String>> {
         match self {
-            Self::Default => &[],
-            Self::System => &[&["power-on"]],
-            Self::Full => &[&[]],
+            Self::Default => None,
+            Self::System => Some(vec!["power-on".to_owned()]),
+            Self::Full => Some(Vec::new()),
         }
     }
 }

@@ -1,0 +1,34 @@
+//! `xtask vm`: prepares the machine for the virtual machine scenarios of `bin/vm`, and runs them.
+
+use anyhow::ensure;
+
+use crate::nats_server::{self, PinnedServer};
+use crate::{system_packages, workspace};
+
+/// Debian builds User-Mode Linux, which runs the virtual machines, only for x86.
+pub(crate) const IS_SUPPORTED: bool = cfg!(target_arch = "x86_64");
+
+/// The Debian packages for the guest kernel, the guest image and the simulated Storage Box.
+pub(crate) const PACKAGES: &[&str] = &[
+    "apache2", "binutils", "e2fsprogs", "iproute2", "mmdebstrap", "nftables", "openssh-client", "openssl", "samba",
+    "uml-utilities", "user-mode-linux", "xorriso",
+];
+
+/// Builds the guest image in `.tools/vm` unless it is current. [`PACKAGES`] must be installed.
+pub(crate) fn build_image() -> anyhow::Result<()> {
+    workspace::run("tools/vm-image.sh", &[])
+}
+
+/// Runs the named scenarios, or all regular ones if `scenarios` is empty.
+///
+/// # Errors
+/// Fails without root, on another architecture than x86-64, or if a scenario fails twice.
+pub(crate) fn run(scenarios: &[String]) -> anyhow::Result<()> {
+    ensure!(IS_SUPPORTED, "the virtual machines need User-Mode Linux, which exists only for x86-64");
+    system_packages::install(PACKAGES)?;
+    nats_server::install(PinnedServer::Newest)?;
+    nats_server::install(PinnedServer::OldestSupported)?;
+    workspace::run("cargo", &["build", "--locked", "--workspace", "--all-targets", "--all-features"])?;
+    let scenarios: Vec<&str> = scenarios.iter().map(String::as_str).collect();
+    workspace::run("tools/vm.sh", &scenarios)
+}

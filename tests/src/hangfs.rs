@@ -140,6 +140,3 @@ fn connect(mountpoint: &Path) -> anyhow::Result<OwnedFd> {
     mount("hangfs", mountpoint, "fuse", flags, data.as_c_str())?;
     Ok(device)
 }
-
-#[cfg(test)]
-mod tests;

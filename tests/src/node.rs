@@ -211,8 +211,9 @@ fn listen(ip: Ipv4Addr) -> String {
     )
 }
 
-/// An address that no other node has, of this process or another: who has its claim has it.
-fn claim_address() -> (Ipv4Addr, UdpSocket) {
+/// Returns a loopback address that no other test uses, in any process, while the returned socket is open.
+#[must_use]
+pub fn claim_address() -> (Ipv4Addr, UdpSocket) {
     loop {
         let [a, b, c] = rand::random::<[u8; 3]>();
         // Neither 127.0.x.y, where people's own servers are, nor a network's first or last address.

@@ -3,13 +3,32 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use rustix::fs::Mode;
 use rustix::process::{geteuid, umask};
 
-/// From now on whatever this test starts may leave its files open to everybody. Tests are processes of their own.
-pub fn allow_everything() {
-    umask(Mode::empty());
+use crate::bounded;
+
+/// Runs the body of a test with umask 0, so that only the programs under test can restrict the modes of their files.
+///
+/// The umask belongs to the whole process, so the test binary is started again for this test alone.
+///
+/// # Panics
+/// If the test fails in that process.
+pub fn with_open_umask(test: impl FnOnce()) {
+    const IS_CHILD: &str = "FOREST_TEST_OPEN_UMASK";
+    if std::env::var_os(IS_CHILD).is_some() {
+        umask(Mode::empty());
+        return test();
+    }
+    let thread = std::thread::current();
+    let name = thread.name().expect("the harness names a thread after its test");
+    let mut command = Command::new(std::env::current_exe().expect("the test binary has a path"));
+    let output = bounded::output(command.args([name, "--exact", "--include-ignored"]).env(IS_CHILD, "1"));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    // The prefix keeps this output apart from the results of the enclosing run.
+    assert!(output.status.success() && stdout.contains(" 1 passed"), "{}", stdout.replace('\n', "\n| "));
 }
 
 /// How many files and directories there are at `path` and below: all of this user, none writable by others, and none

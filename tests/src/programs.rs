@@ -6,24 +6,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What people run, as opposed to the programs of the test kit.
-const SHIPPED: [&str; 2] = ["forest-agent", "morpheus"];
-
-/// A program of the same build as this one; forest-agent and morpheus from the directory `FOREST_TEST_PROGRAMS`, where that is set.
+/// Returns the path of a program from the same build as the caller.
 ///
 /// # Panics
 /// If it was not built.
 #[must_use]
 pub fn built(name: &str) -> PathBuf {
-    if let Some(dir) = std::env::var_os("FOREST_TEST_PROGRAMS").filter(|_| SHIPPED.contains(&name)) {
-        let program = Path::new(&dir).join(name);
-        assert!(
-            program.is_file(),
-            "no {}; run `make programs`, or unset FOREST_TEST_PROGRAMS",
-            program.display()
-        );
-        return program;
-    }
     let test = std::env::current_exe().expect("the test has a path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
     dir.unwrap_or_else(|| panic!("no {name} near {}; run `cargo build --workspace`", test.display()))

@@ -16,7 +16,8 @@ use crate::interrupt;
 /// Package scripts ask this program before they start a service; exit code 101 forbids it (see invoke-rc.d(8)).
 const POLICY: &str = "usr/sbin/policy-rc.d";
 const POLICY_BACKUP: &str = "usr/sbin/policy-rc.d.forest-backup";
-const DENY_ALL_POLICY: &str = "#!/bin/sh\n# Written by the forest system tests while they install packages.\nexit 101\n";
+const DENY_ALL_POLICY: &str =
+    "#!/bin/sh\n# Written by the forest system tests while they install packages.\nexit 101\n";
 
 /// Lists the missing ones among `packages`, with their dependencies, and installs them.
 ///
@@ -35,7 +36,10 @@ pub(crate) fn install(packages: &[&str]) -> anyhow::Result<()> {
         return Ok(());
     }
     let names = missing.join(" ");
-    ensure!(rustix::process::geteuid().is_root(), "these packages are missing: {names}; run this command as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "these packages are missing: {names}; run this command as root"
+    );
     eprintln!("These packages will be installed, with their services stopped and disabled:\n  {names}");
     apt_get(&["update"])?;
     let plan = apt_get(&[&["install", "--simulate", "--no-install-recommends"], &missing[..]].concat())?;
@@ -96,7 +100,8 @@ fn enabling_links(root: &Path) -> BTreeSet<PathBuf> {
         .filter(|dir| dir.extension().is_some_and(|kind| kind == "wants" || kind == "requires"));
     let systemd = dependency_dirs.flat_map(|dir| entries(&dir));
     let runlevel_dirs = "S2345".chars().map(|level| root.join(format!("etc/rc{level}.d")));
-    let system_v = runlevel_dirs.flat_map(|dir| entries(&dir)).filter(|link| system_v_service(link).is_some());
+    let system_v =
+        runlevel_dirs.flat_map(|dir| entries(&dir)).filter(|link| system_v_service(link).is_some());
     systemd.chain(system_v).collect()
 }
 

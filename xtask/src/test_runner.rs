@@ -115,7 +115,10 @@ fn reject_unmatched_filters(tier: TestTier, filters: &[String]) -> anyhow::Resul
     let Some(filter) = filters.iter().find(is_unmatched) else { return Ok(()) };
     for other in [TestTier::Default, TestTier::System, TestTier::Full] {
         if test_names(other.suites())?.iter().any(|name| name.contains(filter.as_str())) {
-            bail!("\"{filter}\" selects tests of another tier; run: make {} FILTER={filter}", other.make_target());
+            bail!(
+                "\"{filter}\" selects tests of another tier; run: make {} FILTER={filter}",
+                other.make_target()
+            );
         }
     }
     bail!("no test name contains \"{filter}\"; to list the names: cargo test -- --list")

@@ -10,8 +10,18 @@ pub(crate) const IS_SUPPORTED: bool = cfg!(target_arch = "x86_64");
 
 /// The Debian packages for the guest kernel, the guest image and the simulated Storage Box.
 pub(crate) const PACKAGES: &[&str] = &[
-    "apache2", "binutils", "e2fsprogs", "iproute2", "mmdebstrap", "nftables", "openssh-client", "openssl", "samba",
-    "uml-utilities", "user-mode-linux", "xorriso",
+    "apache2",
+    "binutils",
+    "e2fsprogs",
+    "iproute2",
+    "mmdebstrap",
+    "nftables",
+    "openssh-client",
+    "openssl",
+    "samba",
+    "uml-utilities",
+    "user-mode-linux",
+    "xorriso",
 ];
 
 /// Builds the guest image in `.tools/vm` unless it is current. [`PACKAGES`] must be installed.

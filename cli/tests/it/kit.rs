@@ -1,9 +1,12 @@
 //! The test kit: morpheus with a home of its own, whose processes end with it.
 
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -158,4 +161,21 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
 pub(crate) fn cut(mut child: Child) {
     child.kill().expect("it can be killed");
     child.wait().expect("it can be reaped");
+}
+
+/// Runs `command` at a terminal and types `answer`. Returns the exit code and what the terminal showed.
+pub(crate) fn run_at_terminal(mut command: Command, answer: &str) -> (Option<i32>, String) {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let mut controller = File::from(openpt(flags).expect("a pseudoterminal"));
+    unlockpt(&controller).expect("the terminal can be unlocked");
+    let terminal = ioctl_tiocgptpeer(&controller, flags).expect("the terminal's other side");
+    let copy = || terminal.try_clone().expect("a descriptor");
+    let mut child = command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("morpheus starts");
+    // Reading ends only when the child holds the last descriptor of the other side and closes it.
+    drop((command, terminal));
+    writeln!(controller, "{answer}").expect("the answer can be typed");
+    let mut shown = Vec::new();
+    // Linux reports that close as an I/O error.
+    let _ = controller.read_to_end(&mut shown);
+    (child.wait().expect("morpheus exits").code(), String::from_utf8_lossy(&shown).into_owned())
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::kit::{Home, cut, kill, said, until};
+use crate::kit::{Home, cut, kill, run_at_terminal, said, until};
 use crate::schema::check;
 
 #[test]
@@ -149,15 +149,10 @@ fn a_loaded_forest_asks_on_a_terminal_alone() {
     let quiet = home.run(&["grow", "grove"]).exits(0);
     assert!(!quiet.err.contains("[y/N]") && quiet.out.contains("morpheus grow grove --nodes 1"), "{quiet:?}");
     assert!(!quiet.out.contains('\u{1b}') && !quiet.err.contains('\u{1b}'), "no colour in a pipe: {quiet:?}");
-    for (answer, nodes) in [("\n", 1), ("y\n", 2)] {
-        let command = format!("{} grow grove", env!("CARGO_BIN_EXE_morpheus"));
-        let mut terminal = std::process::Command::new("script");
-        terminal.args(["-qec", &command, "/dev/null"]).env_clear().current_dir(home.path());
-        terminal.env("HOME", home.path()).env("PATH", "/usr/bin:/bin").env("FAKE_CPU", "95");
-        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        std::io::Write::write_all(&mut child.stdin.take().unwrap(), answer.as_bytes()).unwrap();
-        let output = child.wait_with_output().unwrap();
-        let shown = String::from_utf8_lossy(&output.stdout).into_owned();
+    for (answer, nodes) in [("", 1), ("y", 2)] {
+        let mut grow = home.command(&["grow", "grove"]);
+        grow.env("FAKE_CPU", "95");
+        let (_, shown) = run_at_terminal(grow, answer);
         assert!(shown.contains("add a node to grove? [y/N]"), "{shown}");
         assert_eq!(home.agents("grove").len(), nodes, "{shown}");
     }

@@ -1,11 +1,10 @@
 //! morpheus as a program, with stand-ins for forest-agent (see examples/fake-agent.rs).
 
-mod completed;
 mod configuration;
-mod disk;
 mod interrupted;
 mod kit;
 mod local;
+mod output;
 mod release_server;
 mod reports;
 mod schema;

@@ -7,9 +7,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use morpheus::nats_release::{BASE_URL_VARIABLE, DEFAULT_VERSION};
-use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
-use crate::kit::{Home, agent, said};
+use crate::kit::{Home, agent, run_at_terminal, said};
 use crate::release_server::{
     ReleaseServer, Response, SERVER_BINARY, archive_name, gzip, tar_of, valid_archive,
 };
@@ -43,26 +42,6 @@ impl Fixture {
     fn cached_files(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.home.path().join(".cache/morpheus"));
         entries.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
-    }
-
-    /// Runs `plant` at a terminal and types `answer`. Returns the exit code and what the terminal showed.
-    fn plant_at_terminal(&self, answer: &str) -> (Option<i32>, String) {
-        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let mut controller = File::from(openpt(flags).unwrap());
-        unlockpt(&controller).unwrap();
-        let terminal = ioctl_tiocgptpeer(&controller, flags).unwrap();
-        let mut child = self
-            .plant(&[])
-            .stdin(terminal.try_clone().unwrap())
-            .stdout(terminal.try_clone().unwrap())
-            .stderr(terminal)
-            .spawn()
-            .unwrap();
-        writeln!(controller, "{answer}").unwrap();
-        let mut shown = Vec::new();
-        // Linux reports the close of the other side as an I/O error.
-        let _ = controller.read_to_end(&mut shown);
-        (child.wait().unwrap().code(), String::from_utf8_lossy(&shown).into_owned())
     }
 
     #[track_caller]
@@ -123,12 +102,12 @@ fn download_needs_yes_without_a_terminal() {
 fn download_follows_the_answer_at_a_terminal() {
     let fixture = Fixture::new();
 
-    let (code, shown) = fixture.plant_at_terminal("n");
+    let (code, shown) = run_at_terminal(fixture.plant(&[]), "n");
     assert_eq!(code, Some(1), "{shown}");
     assert!(shown.contains(&archive_name()) && shown.contains("[y/N]"), "{shown}");
     assert_eq!(fixture.releases.request_count(), 0);
 
-    let (code, shown) = fixture.plant_at_terminal("y");
+    let (code, shown) = run_at_terminal(fixture.plant(&[]), "y");
     assert_eq!(code, Some(0), "{shown}");
     assert_eq!(fixture.cached_files().len(), 1);
 }

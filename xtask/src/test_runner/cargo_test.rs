@@ -34,13 +34,20 @@ pub(super) fn execute(mut command: Command) -> anyhow::Result<TestReport> {
     orphans::kill_all()?;
     let output = reader.join().map_err(|_| anyhow!("failed to read the output of cargo"))?;
     ensure!(!interrupt::received(), "the test run was interrupted");
-    TestReport::parse(&String::from_utf8_lossy(&output), status.is_some_and(|status| status.exit_status() == Some(0)))
+    TestReport::parse(
+        &String::from_utf8_lossy(&output),
+        status.is_some_and(|status| status.exit_status() == Some(0)),
+    )
 }
 
 /// Returns the names of the tests that `command` selects.
 pub(super) fn list(mut command: Command) -> anyhow::Result<Vec<String>> {
     let output = command.arg("--list").output().context("failed to start cargo")?;
-    ensure!(output.status.success(), "failed to list the tests:\n{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "failed to list the tests:\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let listing = String::from_utf8_lossy(&output.stdout);
     Ok(listing.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }

@@ -114,7 +114,9 @@ mod tests {
 
     #[test]
     fn a_failed_build_or_a_crashed_binary_is_an_error_even_beside_ordinary_failures() {
-        for output in [String::new(), PASSING.to_owned(), [FAILING, CRASHED].concat(), [CRASHED, FAILING].concat()] {
+        for output in
+            [String::new(), PASSING.to_owned(), [FAILING, CRASHED].concat(), [CRASHED, FAILING].concat()]
+        {
             assert!(TestReport::parse(&output, false).is_err(), "{output}");
         }
     }

@@ -85,7 +85,7 @@ pub(super) enum TestSuite {
     Offline,
     /// The test target `nats`.
     Nats,
-    /// The test targets `system` and `webdav`.
+    /// The test targets named `system`, of the test kit and of morpheus.
     System,
     /// The test target `slow`.
     Slow,
@@ -98,7 +98,7 @@ impl TestSuite {
         let targets: &[&str] = match self {
             Self::Offline => &[],
             Self::Nats => &["nats"],
-            Self::System => &["system", "webdav"],
+            Self::System => &["system"],
             Self::Slow => &["slow"],
         };
         let mut command = Command::new("cargo");

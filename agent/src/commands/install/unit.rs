@@ -116,12 +116,7 @@ fn plain(path: &Path) -> anyhow::Result<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
-
-    /// The most that `systemd-analyze security` may say.
-    const EXPOSURE: f32 = 3.0;
 
     fn units(more: &str, executable: &str, config: &str) -> [String; 3] {
         let text = format!("forest_id: grove\nnode_id: grove-node-1\n{more}");
@@ -164,31 +159,5 @@ mod tests {
         assert!(volume.contains("\nRequiresMountsFor=/mnt/data/nats /var/lib/forest-agent\n"), "{volume}");
         assert!(agent("state_dir: /home/me/state\n").contains("\nProtectHome=no\n"));
         assert!(agent("registry: /var/tmp/r/registry.json\n").contains("\nPrivateTmp=no\n"));
-    }
-
-    /// By the real systemd's word, where its tool is there. `make vm VM=unit` asks in any case.
-    #[test]
-    fn the_agent_is_exposed_little() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("forest-agent.service");
-        std::fs::write(&path, AGENT).unwrap();
-        let asked = Command::new("systemd-analyze")
-            .args(["security", "--offline=true", "--no-pager"])
-            .arg(&path)
-            .output();
-        let output = match asked {
-            Err(err) if err.kind() == std::io::ErrorKind::NotFound => return,
-            asked => asked.unwrap(),
-        };
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        // Before systemd 250 it judged running units alone.
-        if complaint.contains("--offline") {
-            return;
-        }
-        assert!(output.status.success(), "{complaint}");
-        let text = String::from_utf8_lossy(&output.stdout);
-        let verdict = text.lines().find(|line| line.contains("Overall exposure level")).unwrap();
-        let level = verdict.split(": ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-        assert!(level.parse::<f32>().unwrap() <= EXPOSURE, "{text}");
     }
 }

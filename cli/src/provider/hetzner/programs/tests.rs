@@ -99,11 +99,12 @@ fn nimsforest_brings_a_nats_server_for_the_witness() {
 }
 
 #[test]
+#[cfg_attr(not(target_env = "gnu"), ignore = "needs a test binary that links glibc")]
 fn a_program_too_new_for_the_image_is_refused() {
     // Built here, it needs something; this image has less than any Rust program takes.
     let own = fs::read(std::env::current_exe().unwrap()).unwrap();
     let needs = elf::needs(&own).unwrap();
-    let Some(glibc) = needs.glibc else { return };
+    let glibc = needs.glibc.expect("the test binary links glibc");
     let wanted = |image: &str| Wanted { architecture: needs.architecture, image: image.to_owned() };
     assert_eq!(check("x", "/x", &own, &wanted("an-image-of-tomorrow")), Ok(()));
     if elf::glibc_of_image("debian-11").is_some_and(|there| there < glibc) {

@@ -1,0 +1,52 @@
+//! Commands on a full disk fail promptly, and a teardown still works.
+
+use std::process::{Command, Output, Stdio};
+
+use crate::kit::Home;
+
+/// Runs `script` where the state directory is a file system of `size`, seen by nobody else. `morpheus` and `plant` are
+/// commands there, and `fill` leaves no room in it.
+fn on_a_small_disk(home: &Home, size: &str, script: &str) -> Output {
+    let plant = home.plant(&[]);
+    let words: Vec<String> = std::iter::once(plant.get_program())
+        .chain(plant.get_args())
+        .map(|word| format!("{word:?}"))
+        .collect();
+    let setting = format!(
+        "set -e; export HOME={home:?} PATH=/usr/sbin:/usr/bin:/sbin:/bin; state=$HOME/.local/state; mkdir -p $state
+         mount -t tmpfs -o size={size} tmpfs $state
+         fill() {{ dd if=/dev/zero of=$state/filled bs=4k 2>/dev/null || true; }}
+         morpheus() {{ timeout 300 {morpheus:?} \"$@\"; }}
+         plant() {{ timeout 300 {plant} \"$@\"; }}
+         {script}",
+        home = home.path(),
+        morpheus = env!("CARGO_BIN_EXE_morpheus"),
+        plant = words.join(" "),
+    );
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", &setting]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+    command.stdin(Stdio::null()).output().expect("a shell with mounts of its own")
+}
+
+#[test]
+#[ignore = "needs root to mount a file system: make test-system"]
+fn planting_on_a_full_disk_says_so() {
+    let home = Home::new();
+    let said = on_a_small_disk(&home, "1m", "fill; plant --name grove");
+    let err = String::from_utf8_lossy(&said.stderr);
+    assert_eq!(said.status.code(), Some(1), "{err}");
+    assert!(err.contains("No space left on device") && err.contains(".local/state/morpheus"), "{err}");
+    assert_eq!(home.pids("forests/"), [0; 0]);
+}
+
+#[test]
+#[ignore = "needs root to mount a file system: make test-system"]
+fn a_forest_that_fills_its_disk_is_taken_down() {
+    let home = Home::new();
+    let script = "plant medium --name grove >&2; fill; morpheus teardown grove --yes; rm $state/filled; morpheus list --json";
+    let said = on_a_small_disk(&home, "64m", script);
+    let (out, err) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
+    assert_eq!(said.status.code(), Some(0), "{err}");
+    assert!(out.contains("grove is gone") && out.contains("\"forests\": []"), "{out}{err}");
+    assert_eq!(home.pids("forests/"), [0; 0]);
+}

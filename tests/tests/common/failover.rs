@@ -1,0 +1,78 @@
+//! A three-node NimsForest cluster whose hosts can be powered off.
+
+use std::fs;
+
+use forest_agent::testing::nimsforest::claim::ledger::STREAM;
+use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
+use forest_tests::nimsforest::Forest;
+use forest_tests::process;
+use forest_tests::wait::{until, until_value};
+use rustix::process::Signal;
+
+pub(crate) const HOSTS: [usize; 3] = [1, 2, 3];
+
+/// Does NimsForest work on host `n` (from 1)?
+pub(crate) fn works(forest: &Forest, n: usize) -> bool {
+    let health = forest.nodes[n - 1].health();
+    health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
+}
+
+/// The host among `hosts` on which it does.
+#[track_caller]
+pub(crate) fn active(forest: &Forest, hosts: &[usize]) -> usize {
+    until("one node runs NimsForest", || hosts.iter().copied().find(|n| works(forest, *n)))
+}
+
+/// Waits until everything has three copies that are current.
+#[track_caller]
+pub(crate) fn until_whole(forest: &Forest, n: usize) {
+    let client = forest.client(n);
+    for name in [STREAM, RIVER, HUMUS, SOIL] {
+        until_value(
+            &format!("{name} has three copies"),
+            || {
+                client.run(async |jetstream| {
+                    let cluster = jetstream.get_stream(name).await.ok()?.cached_info().cluster.clone()?;
+                    Some((
+                        cluster.leader.is_some(),
+                        cluster.replicas.iter().filter(|peer| peer.current).count(),
+                    ))
+                })
+            },
+            |found| *found == Some((true, 2)),
+        );
+    }
+}
+
+/// Kills everything on host `n`, whose packets end at the same moment.
+pub(crate) fn power_off(forest: &mut Forest, n: usize) {
+    forest.lab.cut(n).unwrap();
+    let node = &mut forest.nodes[n - 1];
+    node.signal(Signal::KILL);
+    node.ended();
+    node.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
+}
+
+/// Waits until the server on host `n`, which had the only copies, has led the group since the others have theirs: of one
+/// that is killed before that messages may be lost (docs/nimsforest.md).
+#[track_caller]
+pub(crate) fn until_written_down(forest: &Forest, n: usize) {
+    let log = forest.nodes[n - 1].path("state/log/engine.log");
+    until("its server has come to lead the group since", || {
+        let text = fs::read_to_string(&log).unwrap();
+        // KV_SOIL gets its copies last, once those of HUMUS are led. Its own leader may be voted for long after.
+        let raised = text.rfind("new stream leader for '$G > HUMUS'")?;
+        text[raised..].contains("Self is new JetStream cluster metadata leader").then_some(())
+    });
+}
+
+/// A forest of three, and the host on which NimsForest works.
+pub(crate) fn three() -> (Forest, usize) {
+    let mut forest = Forest::new(HOSTS.len());
+    forest.plant();
+    let first = active(&forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| forest.plant());
+    until_whole(&forest, first);
+    until_written_down(&forest, first);
+    (forest, first)
+}

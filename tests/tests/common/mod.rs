@@ -1,0 +1,9 @@
+//! Helpers that several test targets share. Each target compiles this module and uses a part of it.
+
+pub(crate) mod chaos;
+pub(crate) mod cloud;
+pub(crate) mod cluster;
+pub(crate) mod failover;
+pub(crate) mod laptop;
+pub(crate) mod schema;
+pub(crate) mod streams;

@@ -1,0 +1,114 @@
+//! Creates streams and checks their contents.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use async_nats::jetstream::{consumer, stream};
+use forest_tests::client::{Client, existing, make, put};
+use forest_tests::node::Node;
+use forest_tests::stored::numbers;
+use forest_tests::wait::until;
+use futures::StreamExt;
+
+pub(crate) const MESSAGES: u64 = 400;
+
+pub(crate) fn config(name: &str, replicas: usize) -> stream::Config {
+    stream::Config {
+        name: name.to_owned(),
+        subjects: vec![format!("{name}.>")],
+        num_replicas: replicas,
+        ..stream::Config::default()
+    }
+}
+
+/// Gives streams more replicas, and waits until all of them are current.
+pub(crate) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
+    for name in names {
+        until(&format!("{name} has {replicas} current replicas"), || {
+            client.run(|js| async move {
+                let mut stream = js.get_stream(name).await.ok()?;
+                let config = stream.cached_info().config.clone();
+                if config.num_replicas != replicas {
+                    // The update can time out although it took effect, so the state is read back.
+                    let _ = js.update_stream(stream::Config { num_replicas: replicas, ..config }).await;
+                }
+                let others = stream.info().await.ok()?.cluster.clone()?.replicas;
+                (others.len() + 1 == replicas && others.iter().all(|replica| replica.current)).then_some(())
+            })
+        });
+    }
+}
+
+/// Takes exactly these numbers from the work queue, in their order.
+pub(crate) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::RangeInclusive<u64>) {
+    let count = numbers.clone().count();
+    let batch = worker.fetch().max_messages(count).expires(Duration::from_secs(10));
+    let mut messages = batch.messages().await.unwrap();
+    for number in numbers {
+        let message = messages.next().await.expect("one more").unwrap();
+        assert_eq!(message.payload, number.to_string().as_bytes());
+        message.double_ack().await.unwrap();
+    }
+}
+
+/// Creates the compressed stream `orders` and publishes [`MESSAGES`] messages to it.
+pub(crate) fn compressed(client: &Client, replicas: usize) {
+    client.run(|js| async move {
+        let config = stream::Config {
+            name: "orders".to_owned(),
+            subjects: vec!["orders.>".to_owned()],
+            num_replicas: replicas,
+            compression: Some(stream::Compression::S2),
+            ..stream::Config::default()
+        };
+        make(&js, config).await;
+        for number in 0..MESSAGES {
+            let text = format!("{number} {}", "the same again and again ".repeat(20));
+            put(&js, "orders.new", &text).await;
+        }
+    });
+}
+
+pub(crate) fn messages(client: &Client) -> u64 {
+    client.run(|js| async move { existing(&js, "orders").await.cached_info().state.messages })
+}
+
+/// A stream with one message.
+pub(crate) fn furnish(node: &Node, stream: &'static str) {
+    let client = Client::connect(&[node.client_address()]);
+    let config = stream::Config {
+        name: stream.to_owned(),
+        subjects: vec![stream.to_owned()],
+        ..stream::Config::default()
+    };
+    // Refused now and then in the first moment of a server on a busy machine.
+    until("the stream is made", || {
+        client.run(async |jetstream| jetstream.create_stream(config.clone()).await.ok().map(drop))
+    });
+    client.run(async |jetstream| put(&jetstream, stream, "1").await);
+}
+
+/// How many messages it has.
+pub(crate) fn message_count(node: &Node, stream: &'static str) -> u64 {
+    Client::connect(&[node.client_address()])
+        .run(async |jetstream| jetstream.get_stream(stream).await.unwrap().cached_info().state.messages)
+}
+
+pub(crate) fn orders(client: &Client) {
+    client.run(|js| async move {
+        let config = stream::Config {
+            name: "orders".to_owned(),
+            subjects: vec!["orders.>".to_owned()],
+            num_replicas: 3,
+            ..stream::Config::default()
+        };
+        make(&js, config).await;
+    });
+}
+
+#[track_caller]
+pub(crate) fn none_lost(client: &Client, acknowledged: &[u64]) {
+    let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
+    let lost: Vec<_> = acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+    assert_eq!(lost, [&0; 0], "acknowledged and gone");
+}

@@ -1,0 +1,55 @@
+//! Runs morpheus against the registry of a WebDAV server.
+
+use std::process::Command;
+
+use forest_core::registry::{Door as _, SystemClock, UpdateOptions};
+use forest_core::registry::{FsDoor, Limits, Owner, Registry, edit_forest, update};
+use forest_tests::apache::{Apache, PASSWORD, Setup, USER};
+use forest_tests::bounded;
+use forest_tests::nats;
+use forest_tests::node::{built, node};
+use forest_tests::wait::until_value;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// A laptop whose configuration names the registry at `path` of `apache`.
+pub(crate) struct Laptop {
+    home: TempDir,
+    certificate: Option<std::path::PathBuf>,
+}
+
+impl Laptop {
+    pub(crate) fn new(apache: &Apache, path: &str) -> Self {
+        Self::at(&apache.url(path))
+    }
+
+    pub(crate) fn at(url: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let config = format!(
+            "registry:\n  type: storagebox\n  url: {url}\n  username: {USER}\n  password: \"${{STORAGEBOX_PASSWORD}}\"\n"
+        );
+        std::fs::write(home.path().join("config.yaml"), config).unwrap();
+        Self { home, certificate: None }
+    }
+
+    pub(crate) fn says(&self, password: &str, args: &[&str]) -> (Option<i32>, Value) {
+        let mut command = Command::new(built("morpheus"));
+        command.args(args).arg("--json").env_clear().current_dir(self.home.path());
+        command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
+        command.env("STORAGEBOX_PASSWORD", password);
+        command.envs(self.certificate.as_ref().map(|file| ("SSL_CERT_FILE", file)));
+        let output = bounded::output(&mut command);
+        let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert!(!out.contains(PASSWORD) && !err.contains(PASSWORD), "{out}{err}");
+        let json = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out}{err}"));
+        (output.status.code(), json)
+    }
+
+    /// The reason of a refusal.
+    pub(crate) fn refused(&self, password: &str) -> String {
+        let (code, json) = self.says(password, &["list"]);
+        assert_eq!(code, Some(1), "{json}");
+        json["error"]["reason"].as_str().expect("a reason").to_owned()
+    }
+}

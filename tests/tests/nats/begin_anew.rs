@@ -1,0 +1,43 @@
+//! What /health tells a person to do by hand, done to the letter.
+
+use std::fs;
+
+use forest_core::reason::Reason;
+use forest_tests::nats;
+use forest_tests::node::node;
+use serde_json::Value;
+
+/// What a person is told to remove whose forest has lost its only store.
+const SHARED: [&str; 2] = ["secrets/FOREST.json", "secrets/.FOREST.last-good.json"];
+const KEPT: [&str; 5] = ["registry.json", "secrets.json", "cluster.json", "store.json", "witness/"];
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_forest_whose_store_is_lost_is_planted_anew_by_the_words_of_founder_lost() {
+    let mut grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    assert_eq!(grove.stop(), Some(0));
+    let words = Reason::FounderLost.remedy();
+    for name in SHARED.iter().chain(&KEPT) {
+        assert!(words.contains(name), "{name} is to be removed: {words}");
+    }
+    fs::remove_dir_all(grove.path("jetstream")).unwrap();
+    for name in SHARED {
+        fs::remove_file(grove.path("share").join(name.replace("FOREST", "grove"))).unwrap();
+    }
+    let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
+    registry["nodes"].as_object_mut().unwrap().remove("grove").unwrap();
+    fs::write(&grove.registry, registry.to_string()).unwrap();
+    for name in KEPT {
+        let path = grove.path("state").join(name.trim_end_matches('/'));
+        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
+    }
+    grove.start();
+    let health = grove.until_pass();
+    assert_eq!(
+        health["checks"]["nats:jetstream"][0]["observedValue"], 2,
+        "a new group, with its own witness"
+    );
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
+}

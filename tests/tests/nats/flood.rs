@@ -1,0 +1,116 @@
+//! A flood at the agent's port: the node's work goes on, and whoever else asks gets an answer.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Instant;
+
+use forest_tests::flood::Flood;
+use forest_tests::node::{agent_binary, node};
+use forest_tests::wait::until;
+use forest_tests::{nats, process, programs};
+use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+
+/// What the agent may have of memory, bytes.
+const MEMORY: u64 = 64 << 20;
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn under_a_flood_health_answers_the_engine_comes_back_and_memory_stays_small() {
+    // As many descriptors as the unit gives, where that is allowed here, and very few.
+    for limit in ["65536 2>/dev/null || ulimit -n $(ulimit -Hn)", "256"] {
+        let mut grove = node("grove-node-1", &nats::server()).prepare();
+        let limited = grove.path("limited");
+        let agent = agent_binary().display().to_string();
+        programs::script(&limited, &format!("#!/bin/sh\nulimit -n {limit}\nexec {agent} \"$@\"\n"));
+        grove.start_with(&limited);
+        grove.until_pass();
+        let engine = grove.engine_pid();
+
+        let flood = Flood::start(grove.health_address(), 10_000);
+        let killed = Instant::now();
+        process::signal(engine, Signal::KILL);
+        let (mut answers, mut memory) = (Vec::new(), 0);
+        until("another engine serves", || {
+            let asked = Instant::now();
+            // That it answers beside the flood ends this wait; how soon it does, `make bench` tells.
+            let health = grove.health();
+            answers.push(asked.elapsed());
+            memory = memory.max(process::memory(grove.agent_pid()));
+            let pid = health["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine));
+            pid.filter(|_| health["checks"]["nats:server"][0]["status"] == "pass")
+        });
+        let back = killed.elapsed();
+        answers.sort();
+        let slow = answers[answers.len() * 9 / 10];
+        println!("{limit}: back in {back:?}, {} answers, slow {slow:?}, {} KiB", answers.len(), memory >> 10);
+        assert!(memory < MEMORY, "the agent has {} MiB", memory >> 20);
+        drop(flood);
+        grove.until_pass();
+        assert_eq!(grove.stop(), Some(0));
+    }
+}
+
+/// So many browsers show the page of the node.
+const PAGES: u8 = 100;
+/// So many of them are at one address.
+const AT_ONE: u8 = 15;
+
+async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream> {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((from, 0).into()).unwrap();
+    let mut stream = socket.connect(to).await.unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    BufReader::new(stream)
+}
+
+/// Waits for a change, as the page does, and loads itself anew; how large it is.
+async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender<()>) -> usize {
+    let mut lines = get(to, from, "/events?follow").await.lines();
+    let mut listens = Some(listens);
+    while let Some(line) = lines.next_line().await.unwrap() {
+        if line.starts_with(':') {
+            drop(listens.take());
+        }
+        if line.starts_with("data:") {
+            // An answer that does not begin within five seconds is cut off; whoever sees that loads it again.
+            for _ in 0..20 {
+                let mut page = String::new();
+                let read = get(to, from, "/").await.read_to_string(&mut page).await;
+                if read.is_ok() && page.contains("</html>") {
+                    return page.len();
+                }
+            }
+            panic!("no page comes");
+        }
+    }
+    panic!("nothing was heard");
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_hundred_open_pages_hear_of_a_change_and_hold_up_nothing() {
+    let mut grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let (engine, to) = (grove.engine_pid(), grove.health_address());
+    let (runtime, mut pages) = (Runtime::new().unwrap(), JoinSet::new());
+    let (listens, mut all_listen) = tokio::sync::mpsc::channel(1);
+    for n in 0..PAGES {
+        let from = Ipv4Addr::new(127, 0, 78, n / AT_ONE + 1);
+        pages.spawn_on(page(to, from, listens.clone()), runtime.handle());
+    }
+    drop(listens);
+    // Closed once every page has dropped its own end.
+    assert_eq!(runtime.block_on(all_listen.recv()), None);
+    process::signal(engine, Signal::KILL);
+    let sizes = runtime.block_on(pages.join_all());
+    assert_eq!(sizes.len(), usize::from(PAGES));
+    grove.until_pass();
+    let memory = process::memory(grove.agent_pid());
+    println!("{PAGES} pages of {} bytes, {} KiB", sizes[0], memory >> 10);
+    assert!(memory < MEMORY, "the agent has {} MiB", memory >> 20);
+    assert_eq!(grove.stop(), Some(0));
+}

@@ -1,0 +1,163 @@
+//! Somebody who can write to the share means harm. Whatever stands in a file's place holds up no agent and takes no
+//! memory, is told, and leaves the engine alone; once the good file is back all is well, without a restart.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+
+use forest_tests::node::{Node, node};
+use forest_tests::wait::until_value;
+use forest_tests::{nats, process};
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+/// What an agent may take beside what it had, in KiB.
+const MOST_MEMORY: u64 = 64 << 10;
+
+/// Puts something at the path; `false`: this system lets nobody.
+type Put = fn(&Path) -> bool;
+
+const THINGS: [(&str, Put); 6] = [
+    ("a pipe stands there", |path| make(path, FileType::Fifo)),
+    ("a symbolic link stands there", |path| symlink("/dev/zero", path).is_ok()),
+    ("a directory stands there", |path| fs::create_dir_all(path.join("full")).is_ok()),
+    ("a socket stands there", |path| UnixListener::bind(path).is_ok()),
+    ("a device stands there", |path| make(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()),
+    ("too big: ", |path| sixty_megabytes(path).is_ok()),
+];
+
+/// A pipe, or /dev/zero.
+fn make(path: &Path, kind: FileType) -> bool {
+    mknodat(CWD, path, kind, Mode::from_raw_mode(0o600), makedev(1, 5)).is_ok()
+}
+
+/// Valid JSON, and a registry.
+fn sixty_megabytes(path: &Path) -> std::io::Result<()> {
+    let mut file = fs::File::create(path)?;
+    file.write_all(b"{\"forests\":{},\"nodes\":{},\"bulk\":[1")?;
+    let part = b",1".repeat(1 << 20);
+    (0..30).try_for_each(|_| file.write_all(&part))?;
+    file.write_all(b"]}")
+}
+
+fn clear(path: &Path) {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path).unwrap(),
+        Ok(_) => fs::remove_file(path).unwrap(),
+        Err(_) => {}
+    }
+}
+
+/// A node that is well, and its engine.
+fn well() -> (Node, u32) {
+    let grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let engine = grove.engine_pid();
+    (grove, engine)
+}
+
+fn put_in_place_of(name: &str) {
+    let (mut grove, engine) = well();
+    let path = grove.path("share").join(name);
+    let before = process::peak_memory(grove.agent_pid());
+    for (told, put) in THINGS {
+        let good = fs::read(&path).unwrap();
+        clear(&path);
+        if put(&path) {
+            until_value(
+                &format!("{name}: {told}"),
+                || grove.check("registry:entry"),
+                |check| {
+                    let output = check["output"].as_str().unwrap_or_default();
+                    check["reason"] == "registry_corrupt" && output.contains(told) && output.contains(name)
+                },
+            );
+            grove.until_code("/livez", 200);
+            grove.until_code("/readyz", 200);
+        }
+        clear(&path);
+        fs::write(&path, &good).unwrap();
+        grove.until_pass();
+        assert_eq!(grove.engine_pid(), engine, "{told}");
+    }
+    let taken = process::peak_memory(grove.agent_pid()).saturating_sub(before);
+    assert!(taken < MOST_MEMORY, "{taken} KiB more than before");
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn anything_in_place_of_the_registry() {
+    put_in_place_of("registry.json");
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn anything_in_place_of_the_secrets() {
+    put_in_place_of("secrets/grove.json");
+}
+
+/// It starts by what is kept, and goes on when the share is as it was.
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn an_engine_that_dies_meanwhile() {
+    let (mut grove, engine) = well();
+    let files = ["registry.json", "secrets/grove.json"].map(|name| grove.path("share").join(name));
+    let good = files.each_ref().map(|path| fs::read(path).unwrap());
+    for path in &files {
+        clear(path);
+        assert!(make(path, FileType::Fifo));
+    }
+    grove.until_reason("registry:entry", "registry_corrupt");
+    process::signal(engine, Signal::KILL);
+    until_value("another engine runs", || grove.engine_pid(), |pid| *pid != engine);
+    grove.until_code("/readyz", 200);
+    for (path, good) in files.iter().zip(good) {
+        clear(path);
+        fs::write(path, good).unwrap();
+    }
+    let engine = grove.engine_pid();
+    grove.until_pass();
+    assert_eq!(grove.engine_pid(), engine);
+    assert_eq!(grove.stop(), Some(0));
+}
+
+/// The engine is told of no more nodes than are followed, and of none without a port.
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn entries_by_the_thousand() {
+    let (mut grove, engine) = well();
+    // An address where nobody listens.
+    let other = node("other", &nats::server()).prepare();
+    let good = fs::read(&grove.registry).unwrap();
+    let mut registry: Value = serde_json::from_slice(&good).unwrap();
+    let entry = |id: String, port: usize| json!({"id": id, "ip": other.ip.to_string(), "metadata": {"cluster_port": port.to_string()}});
+    let entries = registry["nodes"]["grove"].as_array_mut().unwrap();
+    entries.push(entry("portless".to_owned(), 0));
+    entries.extend((1..=3000).map(|n| entry(format!("x-{n}"), 10_000 + n)));
+    fs::write(&grove.registry, registry.to_string()).unwrap();
+    let check = until_value(
+        "the rest is named",
+        || grove.check("peers:reachable"),
+        |check| {
+            let output = check["output"].as_str().unwrap_or_default();
+            output.contains("portless (its cluster_port is no port), x-256 (one too many)")
+        },
+    );
+    assert!(check["peers"].as_array().unwrap().len() <= 255, "{check:#}");
+    let routes = || {
+        let config = fs::read_to_string(grove.path("run/nats-server.conf")).unwrap_or_default();
+        config.matches(&format!("{}:", other.ip)).count()
+    };
+    until_value("the engine's configuration has them", routes, |routes| *routes > 0);
+    assert!(routes() <= 255, "{} routes", routes());
+
+    fs::write(&grove.registry, &good).unwrap();
+    until_value("they are gone from it", routes, |routes| *routes == 0);
+    grove.until_pass();
+    assert_eq!(grove.engine_pid(), engine);
+    assert_eq!(grove.stop(), Some(0));
+}

@@ -1,0 +1,69 @@
+//! What the engines of a local forest are given: taken from the caller, and left nowhere else.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Output;
+
+use forest_tests::process::signal;
+use forest_tests::traces::files_with;
+use forest_tests::wait::{until, until_value};
+use forest_tests::{bounded, process};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::common::laptop::Laptop;
+
+const CANARY: &str = "canary-of-a-caller";
+
+fn environment(pid: u32) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/environ")).unwrap_or_default()).into_owned()
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_variable_comes_to_the_engine_and_to_nobody_else() {
+    let laptop = Laptop::new();
+    let with = |args: &[&str], value: &str| {
+        let Output { status, stdout, .. } = bounded::output(laptop.command(args).env("KEY", value));
+        let text = String::from_utf8_lossy(&stdout).into_owned();
+        assert!(status.success() && !text.contains(CANARY), "{args:?}: {text}");
+        serde_json::from_str::<Value>(&text).unwrap()
+    };
+    with(&["plant", "local", "small", "--name", "grove", "--env", "KEY"], CANARY);
+    let health = || {
+        let (_, status) = until("the forest is well", || {
+            Some(laptop.run(&["status", "grove"])).filter(|(code, _)| *code == Some(0))
+        });
+        status["nodes"][0]["health"].clone()
+    };
+    let engine = u32::try_from(health()["engine"]["pid"].as_u64().unwrap()).unwrap();
+    assert!(environment(engine).contains(&format!("KEY={CANARY}\0")));
+    for (pid, command) in process::of_directory(laptop.state.path()) {
+        assert!(!command.contains(CANARY), "{command}");
+        assert!(pid == engine || !environment(pid).contains(CANARY), "{command}");
+    }
+    for name in files_with(laptop.state.path(), &[CANARY]) {
+        assert_eq!(fs::metadata(&name).unwrap().permissions().mode() & 0o077, 0, "{name}");
+    }
+    // A name that is new reaches the nodes too; both wait for a restart.
+    fs::write(laptop.state.path().join("env"), "OTHER=more\n").unwrap();
+    fs::set_permissions(laptop.state.path().join("env"), fs::Permissions::from_mode(0o600)).unwrap();
+    let file = laptop.state.path().join("env").display().to_string();
+    let changed = with(&["env", "grove", "KEY", "--env-file", &file], "another-one");
+    schema::check("env", &changed);
+    assert_eq!(changed["variables"], json!(["KEY", "OTHER"]));
+    until("the engine waits for a restart", || {
+        let check =
+            laptop.run(&["status", "grove"]).1["nodes"][0]["health"]["checks"]["engine:process"][0].clone();
+        (check["reason"] == "engine_restart_needed").then_some(())
+    });
+    let dir = laptop.state.path().join("morpheus/local/forests/grove/grove-node-1");
+    let mut restart = Command::new(dir.join("forest-agent"));
+    assert!(
+        bounded::output(restart.args(["restart", "--config"]).arg(dir.join("agent.yaml"))).status.success()
+    );
+    let engine = u32::try_from(health()["engine"]["pid"].as_u64().unwrap()).unwrap();
+    let given = environment(engine);
+    assert!(given.contains("KEY=another-one\0") && given.contains("OTHER=more\0"), "{given:?}");
+    laptop.done(&["teardown", "grove"]);
+}

@@ -1,0 +1,48 @@
+//! morpheus refuses a nats-server that is older than the supported range.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::stream;
+use forest_core::version::{Succession, Version};
+use forest_tests::client::{Client, make};
+use forest_tests::nats;
+use forest_tests::wait::until_value;
+use serde_json::{Value, json};
+
+use crate::common::laptop::Laptop;
+use crate::versions::assert_explains_unsupported;
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
+    let mut laptop = Laptop::new();
+    laptop.engine = laptop.state.path().join("old-server");
+    nats::write_unsupported(&laptop.engine);
+
+    let (code, result) = laptop.run(&["plant", "local", "small", "--name", "grove"]);
+
+    assert_eq!(code, Some(1), "{result:#}");
+    assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&result["error"]["message"]);
+    assert_eq!(laptop.done(&["list"])["forests"], json!([]));
+    assert_eq!(laptop.processes(), []);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn check_reports_a_configured_server_that_is_unsupported() {
+    let laptop = Laptop::new();
+    let binary = laptop.state.path().join("nats-server");
+    let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
+    std::fs::write(&binary, build_info).unwrap();
+    std::fs::write(laptop.config(), format!("engine: {{ binary: {} }}\n", binary.display())).unwrap();
+
+    let (_, result) = laptop.run(&["check", "config", "--config", &laptop.config()]);
+
+    let checks = result["checks"].as_array().unwrap();
+    let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();
+    assert_eq!(check["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&check["detail"]);
+}

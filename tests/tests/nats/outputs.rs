@@ -1,0 +1,152 @@
+//! What the agent tells programs: every JSON against its schema in docs/schemas, and /metrics as Prometheus reads it.
+
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+
+use forest_tests::nats;
+use forest_tests::node::{Node, node};
+use forest_tests::wait::{until, until_value};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::common::schema::check;
+
+/// What a command of the agent prints with `--json`.
+fn printed(node: &Node, args: &[&str]) -> Value {
+    let output = node.run(&[args, &["--json"]].concat());
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{args:?}: {err}: {output:?}"))
+}
+
+/// Every endpoint's answer fits, whatever the node's state.
+fn check_endpoints(node: &Node) {
+    check("health", &node.health());
+    for name in ["forest", "events", "livez", "readyz"] {
+        check(name, &node.get(&format!("/{name}")).unwrap().json());
+    }
+    check("error", &node.get("/nothing").unwrap().json());
+    let page = node.get("/").unwrap();
+    assert!(page.head.contains("text/html") && page.head.contains("default-src 'none'"), "{}", page.head);
+    assert!(page.body.contains("grove-node-1"), "{}", page.body);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn every_json_of_the_agent_fits_its_schema() {
+    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    // Before anything runs.
+    let planned = printed(&grove, &["register", "--dry-run"]);
+    check("register", &planned);
+    assert_eq!(planned["action"], "add");
+    let outlook = printed(&grove, &["check"]);
+    check("check", &outlook);
+    assert_eq!(outlook["status"], "would_change");
+    check("error", &printed(&grove, &["status"]));
+
+    grove.start();
+    until_value("it answers", || grove.health(), |health| !health.is_null());
+    check_endpoints(&grove);
+    grove.until_pass();
+    check_endpoints(&grove);
+    check("health", &printed(&grove, &["status", "--wait", "60s"]));
+    let planned = printed(&grove, &["register", "--dry-run"]);
+    check("register", &planned);
+    assert_eq!(planned["action"], "none");
+    check("check", &printed(&grove, &["check"]));
+    let refused = printed(&grove, &["promote"]);
+    check("error", &refused);
+    assert_eq!(refused["error"]["reason"], "not_supported");
+    metrics_are_those_of_health(&grove);
+
+    forest_tests::process::signal(grove.engine_pid(), Signal::KILL);
+    let ill =
+        until_value("the exit shows", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
+    check("health", &ill);
+    check_endpoints(&grove);
+    assert_eq!(grove.stop(), Some(0));
+
+    std::fs::write(grove.path("agent.yaml"), "forest_id: 7\n").unwrap();
+    check("error", &printed(&grove, &["check"]));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn the_schemas_refuse_what_they_should() {
+    let good = json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"});
+    check("livez", &good);
+    for wrong in [
+        json!({"status": "warn", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"}),
+        json!({"status": "pass", "forest_id": "Grove", "node_id": "grove-node-1", "instance": "i"}),
+        json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1"}),
+    ] {
+        assert!(catch_unwind(|| check("livez", &wrong)).is_err(), "{wrong}");
+    }
+}
+
+fn metrics_are_those_of_health(node: &Node) {
+    // What is well may be doubted for a moment on a loaded machine.
+    let (answer, health) = until("both say that all is well", || {
+        let (answer, health) = (node.get("/metrics")?, node.health());
+        let passes = parse(&answer.body).get("forest_agent_health_status") == Some(&0.0);
+        (passes && health["status"] == "pass").then_some((answer, health))
+    });
+    assert!(answer.head.contains("application/openmetrics-text; version=1.0.0"), "{}", answer.head);
+    let found = parse(&answer.body);
+    let value = |name: &str| *found.get(name).unwrap_or_else(|| panic!("no {name} in {}", answer.body));
+    for (check, status) in health["checks"].as_object().unwrap() {
+        assert_eq!(status[0]["status"], "pass");
+        assert_eq!(value(&format!("forest_agent_check_status{{check=\"{check}\"}}")), 0.0);
+    }
+    assert_eq!(value("forest_agent_health_status"), 0.0);
+    assert_eq!(value("forest_agent_engine_up"), 1.0);
+    assert_eq!(Some(value("forest_agent_engine_pid")), health["engine"]["pid"].as_f64());
+    assert_eq!(value("forest_agent_engine_restarts_total"), 0.0);
+    assert!(
+        health["load"]["connections"].is_u64() && health["load"]["mem_mb"].as_f64() > Some(1.0),
+        "{health:#}"
+    );
+    assert!(value("forest_agent_engine_cpu_percent") >= 0.0);
+    assert!(value("forest_agent_nats_rtt_seconds") > 0.0);
+    assert_eq!(value("forest_agent_jetstream_meta_members"), 2.0);
+    assert!(value("forest_agent_jetstream_storage_limit_bytes") > 1e6);
+    assert_eq!(
+        (value("forest_agent_jetstream_streams"), value("forest_agent_jetstream_leaderless_streams")),
+        (0.0, 0.0)
+    );
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    assert!(value("forest_agent_certificate_end_timestamp_seconds") > now);
+    assert!(value("forest_agent_acts_total{step=\"registry\",outcome=\"done\"}") >= 1.0);
+    assert!(value("forest_agent_acts_duration_seconds_total{step=\"registry\"}") > 0.0);
+    assert_eq!((value("forest_agent_peers_known"), value("forest_agent_peers_reachable")), (0.0, 0.0));
+    assert!(value("forest_agent_registry_age_seconds") < 60.0 && value("forest_agent_uptime_seconds") >= 0.0);
+    assert!(found.keys().any(|name| name.starts_with("forest_agent_node_info{")
+        && name.contains("node_id=\"grove-node-1\"")
+        && name.contains("forest_id=\"grove\"")));
+}
+
+/// Reads OpenMetrics' text as its definition says: each family told of before its samples, by HELP and TYPE, and
+/// the end marked. Samples by their names with labels.
+fn parse(text: &str) -> BTreeMap<String, f64> {
+    let body = text.strip_suffix("# EOF\n").expect("the end is marked");
+    let (mut families, mut samples) = (BTreeMap::<&str, (bool, bool)>::new(), BTreeMap::new());
+    for line in body.lines() {
+        if let Some(told) = line.strip_prefix("# ") {
+            let mut words = told.splitn(3, ' ');
+            let (kind, name, text) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap());
+            let family = families.entry(name).or_default();
+            match kind {
+                "HELP" => family.0 = !text.is_empty(),
+                "TYPE" => family.1 = ["gauge", "counter", "info"].contains(&text),
+                "UNIT" => assert!(name.ends_with(&format!("_{text}")), "{line}"),
+                _ => panic!("{line}"),
+            }
+            continue;
+        }
+        let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
+        let bare = name.split('{').next().unwrap();
+        let family = bare.trim_end_matches("_total").trim_end_matches("_info");
+        assert_eq!(families.get(family), Some(&(true, true)), "HELP and TYPE come before {line}");
+        let value = value.parse().unwrap_or_else(|err| panic!("{line}: {err}"));
+        assert!(samples.insert(name.to_owned(), value).is_none(), "twice: {line}");
+    }
+    samples
+}

@@ -1,0 +1,61 @@
+//! What a forest and its laptop write is their owner's alone, however open the umask is of whoever starts them.
+
+use std::fs;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use forest_tests::node::built;
+use forest_tests::process::{self, signal};
+use forest_tests::{bounded, nats, owned, programs};
+use rustix::process::Signal;
+use serde_json::Value;
+
+/// Every password in it.
+fn passwords(secrets: &Value) -> Vec<String> {
+    match secrets {
+        Value::Object(fields) => {
+            let own = fields.get("password").and_then(Value::as_str).map(str::to_owned);
+            own.into_iter().chain(fields.values().flat_map(passwords)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn nothing_that_is_written_is_open_to_others_whatever_the_umask() {
+    owned::with_open_umask(|| {
+        let home = tempfile::tempdir().unwrap();
+        let command = |args: &[&str]| {
+            let mut command = Command::new(built("morpheus"));
+            command.args(args).env("HOME", home.path()).env_remove("MORPHEUS_CONFIG");
+            command.env_remove("XDG_CONFIG_HOME").env("XDG_STATE_HOME", home.path().join("state"));
+            command
+        };
+        let done = |args: &[&str]| {
+            let output = bounded::output(&mut command(args));
+            assert!(output.status.success(), "{args:?}: {output:?}");
+        };
+        done(&["init"]);
+        let mut set = command(&["config", "set", "secrets.hetzner_api_token"]);
+        let mut set = set.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        set.stdin.take().unwrap().write_all(b"t0ken-of-the-laptop\n").unwrap();
+        assert!(set.wait().unwrap().success());
+        let engine = home.path().join("nats-server");
+        programs::copy(&nats::server(), &engine);
+        let engine = engine.to_str().unwrap();
+        done(&["plant", "local", "small", "--name", "grove", "--engine-binary", engine, "--timeout", "10m"]);
+        done(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
+
+        let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.json")).unwrap();
+        let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
+        assert!(secrets.len() >= 2, "{}", secrets.len());
+        secrets.push("t0ken-of-the-laptop".to_owned());
+        let count = owned::check(home.path(), &secrets);
+        assert!(count > 40, "{count}");
+        done(&["teardown", "grove", "--yes"]);
+        for (pid, _) in process::of_directory(home.path()) {
+            signal(pid, Signal::KILL);
+        }
+    });
+}

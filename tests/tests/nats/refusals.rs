@@ -1,0 +1,160 @@
+//! What is refused at the command line: the exit code, one message, and no side effect.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use forest_tests::node::{Node, node};
+use forest_tests::wait::{until, until_value};
+use forest_tests::{bounded, nats};
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_bad_config_is_refused_by_every_command_and_nothing_is_made() {
+    for command in ["run", "register", "check", "status", "install"] {
+        let grove =
+            node("grove-node-1", "/bin/true".as_ref()).config("password: hunter2\nnonsense: 1").prepare();
+        let output = grove.run(&[command]);
+        assert_eq!(output.status.code(), Some(78), "{command}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(stderr.trim_end().lines().count(), 1, "{command}: one message: {stderr}");
+        assert!(stderr.contains("agent.yaml:") && !stderr.contains("hunter2"), "{command}: {stderr}");
+        assert!(output.stdout.is_empty());
+        assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "{command} made something");
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_config_that_is_not_there_is_named() {
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    fs::remove_file(grove.path("agent.yaml")).unwrap();
+    let output = grove.run(&["check", "--json"]);
+    assert_eq!(output.status.code(), Some(78));
+    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(answer["error"]["message"].as_str().unwrap().contains("agent.yaml"), "{answer}");
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn usage_errors_exit_with_2() {
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    for args in [&["regster"][..], &["register", "--dryrun"], &[]] {
+        let mut command = std::process::Command::new(forest_tests::node::agent_binary());
+        let output = bounded::output(command.args(args));
+        assert_eq!(output.status.code(), Some(2), "{args:?}");
+    }
+    drop(grove);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn status_without_an_agent_says_how_to_start_one() {
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let output = grove.run(&["status"]);
+    assert_eq!(output.status.code(), Some(1));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains(&grove.ip.to_string()) && stderr.contains("forest-agent run"), "{stderr}");
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn status_of_another_agent_names_it() {
+    let other = node("grove-node-2", &nats::server()).start();
+    until("the other answers", || other.get("/livez"));
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
+    let health = |ip| format!("health: \"{ip}:8223\"");
+    fs::write(grove.path("agent.yaml"), config.replace(&health(grove.ip), &health(other.ip))).unwrap();
+    // One that takes more than two seconds to answer is told as none.
+    let output = until("the other is heard", || {
+        let output = grove.run(&["status"]);
+        (!String::from_utf8_lossy(&output.stderr).contains("no answer within")).then_some(output)
+    });
+    assert_eq!(output.status.code(), Some(1));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("grove-node-2") && output.stdout.is_empty(), "{stderr}");
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn check_finds_what_a_run_would_stumble_over() {
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    fs::write(grove.path("run"), "").unwrap();
+    fs::write(grove.path("jetstream"), "").unwrap();
+    let held = std::net::TcpListener::bind((grove.ip, 6222)).unwrap();
+    let answer: serde_json::Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
+    let steps = answer["steps"].as_array().unwrap();
+    for (name, reason) in
+        [("state_dir", "state_dir"), ("data_dir", "data_dir"), ("engine", "engine_port_taken")]
+    {
+        let step = steps.iter().find(|step| step["name"] == name).unwrap();
+        assert_eq!((&step["status"], &step["reason"]), (&"would_fail".into(), &reason.into()), "{step:#}");
+    }
+    drop(held);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn check_finds_no_fault_where_a_run_meets_none() {
+    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    // As two lines of agent.yaml and a mounted directory are: nothing was ever planted here.
+    fs::create_dir_all(grove.registry.parent().unwrap()).unwrap();
+    let checked = |grove: &Node| {
+        let output = grove.run(&["check", "--json"]);
+        let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        (output.status.code(), answer)
+    };
+    let (code, answer) = checked(&grove);
+    assert_eq!((code, &answer["status"]), (Some(0), &"would_change".into()), "{answer:#}");
+    assert!(!grove.path("state").exists(), "a look makes nothing");
+    let begun = Instant::now();
+    grove.start();
+    grove.until_pass();
+    // What a start goes through is warned of once it has lasted for twenty seconds.
+    let is_slow = begun.elapsed() > Duration::from_secs(20);
+    let warnings: Vec<String> =
+        grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
+    assert!(is_slow || warnings.is_empty(), "a healthy start wakes nobody: {warnings:#?}");
+    until_value(
+        "check finds nothing to do",
+        || checked(&grove),
+        |(code, answer)| *code == Some(0) && answer["status"] == "ok",
+    );
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn check_looks_at_every_step_and_touches_nothing() {
+    let grove = node("grove-node-1", "/nonexistent/nats-server".as_ref()).prepare();
+    let output = grove.run(&["check", "--json"]);
+    assert_eq!(output.status.code(), Some(1));
+    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(answer["status"], "would_fail", "{answer:#}");
+    let steps = answer["steps"].as_array().unwrap();
+    let names: Vec<_> = steps.iter().map(|step| step["name"].as_str().unwrap()).collect();
+    assert_eq!(
+        names,
+        [
+            "config",
+            "state_dir",
+            "address",
+            "share",
+            "node_info",
+            "data_dir",
+            "binaries",
+            "secrets",
+            "registry",
+            "firewall",
+            "leave",
+            "take_over",
+            "witness",
+            "engine",
+            "front"
+        ]
+    );
+    let of = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();
+    assert_eq!(of("binaries")["status"], "would_fail");
+    assert_eq!(of("binaries")["reason"], "engine_missing");
+    assert_eq!(of("registry")["status"], "would_change");
+    assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "check made something");
+}

@@ -1,0 +1,142 @@
+//! Servers with the right cluster name, and even the right password, knock at a forest.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use forest_core::authority::{Authority, LIFETIME};
+use forest_core::registry::Document as _;
+use forest_core::secrets::{Record, Secrets};
+use forest_tests::node::{Node, node};
+use forest_tests::process::signal;
+use forest_tests::wait::until;
+use forest_tests::{http, nats, route};
+use jiff::Timestamp;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// What a rogue shows for itself.
+const ROGUES: [&str; 4] =
+    ["no password", "no certificate", "another forest's certificate", "an old certificate"];
+
+/// The lines of its `cluster`.
+fn shows(what: &str, record: &Record, ip: IpAddr, dir: &Path) -> String {
+    let (authority, now) = (record.authority.as_ref().unwrap(), Timestamp::now());
+    match what {
+        "no certificate" => String::new(),
+        "another forest's certificate" => {
+            let other = Authority::generate(&"grove".parse().unwrap(), now).unwrap();
+            // It takes everybody itself.
+            route::tls(&route::certificate(&other, ip, now, LIFETIME), authority, dir)
+        }
+        "an old certificate" => {
+            route::tls(&route::certificate(authority, ip, now - DAY * 9, DAY), authority, dir)
+        }
+        _ => route::as_one_of(record, ip, dir),
+    }
+}
+
+fn start(server: &Path, grove: &Node, what: &str, ip: IpAddr) -> Child {
+    let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
+    let record = Secrets::parse(&secrets).unwrap().record().unwrap().clone();
+    let user = match what {
+        "no password" => String::new(),
+        _ => format!("{}:{}@", record.route.user, record.route.password.expose()),
+    };
+    let text = format!(
+        "server_name: rogue\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
+         jetstream {{ store_dir: \"{store}\" }}\n\
+         cluster {{ name: grove, listen: \"{ip}:6222\", {tls}\nroutes: [\"nats://{user}{of}:6222\", \"nats://{user}{of}:6223\"] }}\n",
+        store = grove.path("rogue").display(),
+        of = grove.ip,
+        tls = shows(what, &record, ip, &grove.path("")),
+    );
+    let config = grove.path("rogue.conf");
+    fs::write(&config, text).unwrap();
+    Command::new(server).arg("-c").arg(&config).stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_server_that_lacks_password_or_certificate_stays_out() {
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).start();
+    grove.until_pass();
+    let ip: IpAddr = "127.254.254.254".parse().unwrap();
+    for what in ROGUES {
+        let refused = || {
+            let log = |name: &str| fs::read_to_string(grove.path(&format!("state/log/{name}.log"))).unwrap();
+            ["engine", "witness"].map(|name| {
+                let log = log(name).to_lowercase();
+                ["tls route handshake error", "authentication error"].map(|word| log.matches(word).count())
+            })
+        };
+        let before = refused();
+        let mut rogue = start(&server, &grove, what, ip);
+        // By the engine and by the witness.
+        until(&format!("{what}: it is turned away at both ports"), || {
+            refused().iter().zip(&before).all(|(now, before)| now != before).then_some(())
+        });
+        let id = http::get((ip, 8222).into(), "/varz").unwrap().json();
+        let id = id["server_id"].as_str().unwrap().to_owned();
+        let routes = http::get((grove.ip, 8222).into(), "/routez").unwrap().body;
+        let meta = http::get((grove.ip, 8222).into(), "/jsz").unwrap().json();
+        signal(rogue.id(), Signal::KILL);
+        rogue.wait().unwrap();
+        assert!(!routes.contains(&id), "{what}: {routes}");
+        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{what}: the node and its witness: {meta:#}");
+    }
+    grove.until_pass();
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
+}
+
+/// Whoever can write to the share can name a node, and its server's certificate may be one that was stolen from another.
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn a_server_with_the_certificate_of_another_address_is_not_joined() {
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).start();
+    grove.until_pass();
+    let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
+    let record = Secrets::parse(&secrets).unwrap().record().unwrap().clone();
+    let (ip, another): (IpAddr, IpAddr) =
+        ("127.254.254.253".parse().unwrap(), "127.254.254.252".parse().unwrap());
+    let text = format!(
+        "server_name: grove-node-2\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
+         cluster {{ name: grove, listen: \"{ip}:6222\", {} }}\n",
+        route::as_one_of(&record, another, &grove.path("")),
+    );
+    let config = grove.path("rogue.conf");
+    fs::write(&config, text).unwrap();
+    let mut rogue = Command::new(&server)
+        .arg("-c")
+        .arg(&config)
+        .stderr(Stdio::null())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    until("it listens", || http::get((ip, 8222).into(), "/varz").ok());
+
+    let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
+    let entry = json!({"id": "grove-node-2", "ip": ip, "forest_id": "grove"});
+    registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
+    let new = grove.registry.with_extension("new");
+    fs::write(&new, registry.to_string()).unwrap();
+    fs::rename(&new, &grove.registry).unwrap();
+
+    until("the server says why it does not join that one", || {
+        let log = fs::read_to_string(grove.path("state/log/engine.log")).unwrap();
+        log.contains(&format!("certificate is valid for {another}, not {ip}")).then_some(())
+    });
+    let check = grove.until_reason("peers:reachable", "peer_no_route");
+    assert!(check["output"].as_str().unwrap().contains("grove-node-2"), "{check:#}");
+    signal(rogue.id(), Signal::KILL);
+    rogue.wait().unwrap();
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
+}

@@ -1,0 +1,161 @@
+//! Servers of several versions on one store: an older one is never let at what a newer one wrote.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, existing, make, put};
+use forest_tests::node::{Node, node};
+use forest_tests::wait::until;
+use forest_tests::{nats, process, programs};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::streams::{MESSAGES, compressed, messages};
+
+fn told(grove: &Node, args: &[&str]) -> (Option<i32>, Value) {
+    let output = grove.run(args);
+    (output.status.code(), serde_json::from_slice(&output.stdout).unwrap())
+}
+
+fn names_both(text: &Value) {
+    let text = text.as_str().unwrap();
+    assert!(text.contains(nats::NEWEST_VERSION) && text.contains(nats::OLDEST_SUPPORTED_VERSION), "{text}");
+}
+
+/// A node whose engine is a file of its own, with messages in its store.
+fn planted(new: &Path) -> (Node, PathBuf, Client) {
+    let dir = tempfile::tempdir().unwrap().keep();
+    let engine = dir.join("nats-server");
+    programs::copy(new, &engine);
+    let grove = node("grove-node-1", &engine).start();
+    grove.until_pass();
+    let client = Client::connect(&[grove.client_address()]);
+    compressed(&client, 1);
+    (grove, engine, client)
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_newer_is_back() {
+    let new = nats::server();
+    let old = nats::oldest_supported();
+    let (mut grove, engine, client) = planted(&new);
+    until("the entry tells who wrote the store", || {
+        fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
+    });
+    programs::copy(&old, &engine);
+    // The engine goes on, and whoever wants it restarted hears what would become of it.
+    let check = grove.until_reason("engine:process", "engine_downgrade");
+    assert_eq!(check["status"], "warn");
+    names_both(&check["output"]);
+    let (code, refused) = told(&grove, &["restart", "--json"]);
+    assert_eq!((code, &refused["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{refused:#}");
+    names_both(&refused["error"]["message"]);
+    let (code, seen) = told(&grove, &["check", "--json"]);
+    assert!(code == Some(1) && seen.to_string().contains("engine_downgrade"), "{seen:#}");
+    let pid = grove.engine_pid();
+    process::signal(pid, Signal::KILL);
+    let check = until("it is not started again", || {
+        let check = grove.check("engine:process");
+        (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(check)
+    });
+    names_both(&check["output"]);
+    // A restarted agent refuses it too, even if the version file is lost.
+    assert_eq!(grove.stop(), Some(0));
+    fs::remove_file(grove.path("state/engine-version.json")).unwrap();
+    grove.start();
+    until("it is not started by the next agent", || {
+        let check = grove.check("engine:process");
+        (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(())
+    });
+    programs::copy(&new, &engine);
+    grove.until_pass();
+    assert_eq!(messages(&client), MESSAGES);
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
+    fs::remove_dir_all(engine.parent().unwrap()).unwrap();
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = dir.path().join("nats-server");
+    nats::write_unsupported(&engine);
+    let mut grove = node("grove-node-1", &engine).start();
+    let agent = grove.agent_pid();
+
+    let check = grove.until_reason("engine:process", "engine_unsupported");
+    assert_explains_unsupported(&check["output"]);
+
+    programs::copy(&nats::server(), &engine);
+    grove.until_pass();
+    assert_eq!(grove.agent_pid(), agent);
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let witness = dir.path().join("witness");
+    nats::write_unsupported(&witness);
+    let config = format!("witness: {{ binary: {} }}", witness.display());
+    let mut grove = node("grove-node-1", &nats::server()).config(&config).start();
+
+    let check = grove.until_reason("nats:jetstream", "engine_unsupported");
+    assert_explains_unsupported(&check["output"]);
+
+    programs::copy(&nats::server(), &witness);
+    grove.until_pass();
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = dir.path().join("nats-server");
+    nats::write_unsupported(&old);
+    let nimsforest = dir.path().join("forest");
+    let build_info = format!("dep\tgithub.com/nats-io/nats-server/v2\tv{}\t", nats::UNSUPPORTED_VERSION);
+    programs::script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
+    let old_witness = format!("witness: {{ binary: {} }}", old.display());
+
+    for builder in [
+        node("grove-node-1", &old),
+        node("grove-node-1", &nats::server()).config(&old_witness),
+        node("grove-node-1", &nimsforest).kind("nimsforest"),
+    ] {
+        let (code, report) = told(&builder.prepare(), &["check", "--json"]);
+        assert_eq!(code, Some(1), "{report:#}");
+        let steps = report["steps"].as_array().unwrap();
+        let engine = steps.iter().find(|step| step["name"] == "engine").unwrap();
+        assert_eq!(engine["reason"], "engine_unsupported", "{report:#}");
+        assert_explains_unsupported(&engine["detail"]);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn agent_install_refuses_an_unsupported_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = dir.path().join("nats-server");
+    nats::write_unsupported(&engine);
+    let grove = node("grove-node-1", &engine).prepare();
+
+    let (code, result) = told(&grove, &["install", "--json"]);
+
+    assert_eq!(code, Some(1), "{result:#}");
+    assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&result["error"]["message"]);
+}
+
+/// Asserts that a message names the fake server's version and says where to get a current one.
+#[track_caller]
+pub(crate) fn assert_explains_unsupported(message: &Value) {
+    let message = message.as_str().unwrap();
+    assert!(message.contains(nats::UNSUPPORTED_VERSION), "{message}");
+    assert!(message.contains("https://github.com/nats-io/nats-server/releases"), "{message}");
+}

@@ -1,0 +1,144 @@
+//! Servers that live and are of no use: another takes their place, and nobody has to look.
+
+use std::time::Duration;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, Publisher, make};
+use forest_tests::disk::Disk;
+use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
+use forest_tests::wait::{moment, until};
+use forest_tests::{nats, process};
+use rustix::process::Signal;
+
+/// A stream with one copy, and a publisher into it.
+fn publish(node: &Node) -> Publisher {
+    Client::connect(&[node.client_address()]).run(|js| async move {
+        let (name, subjects) = ("kept".to_owned(), vec!["kept".to_owned()]);
+        make(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
+    });
+    let publisher = Publisher::start(vec![node.client_address()], "kept");
+    until_more(&publisher, 50);
+    publisher
+}
+
+#[track_caller]
+fn until_more(publisher: &Publisher, more: usize) {
+    let from = publisher.count();
+    until("messages are acknowledged", || (publisher.count() >= from + more).then_some(()));
+}
+
+/// Ends the publisher: all that was ever acknowledged is there.
+#[track_caller]
+fn all_are_there(node: &Node, publisher: Publisher) {
+    let published = publisher.stop();
+    let kept = Client::connect(&[node.client_address()]).run(|js| async move { numbers(&js, "kept").await });
+    let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+    assert!(lost.is_empty(), "of {}: {lost:?}", published.acknowledged.len());
+}
+
+#[track_caller]
+fn until_another(node: &Node, pid: u32) {
+    until("another engine runs", || {
+        let now = node.health()["engine"]["pid"].as_u64()?;
+        (now != u64::from(pid)).then_some(())
+    });
+}
+
+fn said_hung(node: &Node) -> bool {
+    node.get("/events").unwrap().json().to_string().contains("engine_hung")
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_silent_engine_is_replaced_and_so_is_a_silent_witness() {
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).config("hung_after: 2s").start();
+    grove.until_pass();
+    let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
+    process::signal(engine, Signal::STOP);
+    until_another(&grove, engine);
+    assert!(said_hung(&grove));
+    until_more(&publisher, 50);
+    grove.until_pass();
+
+    let witness = |grove: &Node| {
+        let found = grove.processes().into_iter().find(|(_, line)| line.contains("witness.conf"));
+        found.map(|(pid, _)| pid)
+    };
+    let (engine, old) = (grove.engine_pid(), witness(&grove).unwrap());
+    process::signal(old, Signal::STOP);
+    until("another witness runs", || witness(&grove).filter(|pid| *pid != old));
+    grove.until_pass();
+    assert_eq!(grove.engine_pid(), engine, "the engine was ended with its witness");
+    assert_eq!(grove.agent_pid(), agent);
+    all_are_there(&grove, publisher);
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
+}
+
+/// The race that makes a server say so cannot be had on demand, so the line is written for it.
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_engine_that_has_dropped_a_subscription_is_replaced() {
+    let grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let (engine, publisher) = (grove.engine_pid(), publish(&grove));
+    let line = format!(
+        "[{engine}] 2026/01/02 03:04:05.678901 [ERR] 127.0.0.1:38930 - rid:36 - Unknown account \"$SYS\" for remote \
+         subject \"_R_.MO5Qjm.>\"\n"
+    );
+    let mut log = std::fs::File::options().append(true).open(grove.path("state/log/engine.log")).unwrap();
+    std::io::Write::write_all(&mut log, line.as_bytes()).unwrap();
+    until_another(&grove, engine);
+    assert!(said_hung(&grove));
+    until_more(&publisher, 50);
+    grove.until_pass();
+    all_are_there(&grove, publisher);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restart_replaces_an_engine_that_hears_nothing() {
+    let mut grove = node("grove-node-1", &nats::server()).config("hung_after: 0").start();
+    grove.until_pass();
+    let engine = grove.engine_pid();
+    process::signal(engine, Signal::STOP);
+    let restarted = grove.run(&["restart"]);
+    assert!(restarted.status.success(), "{restarted:?}");
+    assert_ne!(grove.engine_pid(), engine);
+    assert!(!process::runs(engine) && !said_hung(&grove));
+
+    // An agent that lives and is silent for longer than a question lasts is no agent that is not there.
+    process::signal(grove.agent_pid(), Signal::STOP);
+    let mut restart = grove.command(&["restart"]).spawn().unwrap();
+    moment(Duration::from_secs(3));
+    process::signal(grove.agent_pid(), Signal::CONT);
+    assert!(restart.wait().unwrap().success());
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn streams_come_back_once_a_full_disk_has_room() {
+    let server = nats::server();
+    // The disk of most machines: all is on it.
+    for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
+        let mut grove = node("grove-node-1", &server).prepare();
+        let disk = Disk::holding(&grove, dirs);
+        grove.start();
+        grove.until_pass();
+        let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
+        disk.fill_until_said(&grove);
+        assert_eq!(grove.engine_pid(), engine, "on a full disk another would fare no better");
+        disk.free();
+        until_another(&grove, engine);
+        assert!(said_hung(&grove));
+        until_more(&publisher, 50);
+        grove.until_pass();
+        assert_eq!(grove.agent_pid(), agent);
+        all_are_there(&grove, publisher);
+        assert_eq!(grove.stop(), Some(0));
+        assert_eq!(grove.processes(), []);
+    }
+}

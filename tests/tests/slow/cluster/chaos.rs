@@ -1,0 +1,117 @@
+//! A forest that is planted at one moment, or grows while its processes are killed at moments nobody chose: it
+//! converges all the same, and nothing that was acknowledged is lost. Each kind of kill has its rounds, and each
+//! round its seed: `FOREST_CHAOS=long` plays many, `FOREST_CHAOS_SEED` begins at a given one.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::time::Duration;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, Publisher, make};
+use forest_tests::stored::numbers;
+use forest_tests::wait::{moment, until};
+use forest_tests::{nats, process, wait};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
+
+use crate::common::chaos::{Victim, kill, rounds};
+use crate::common::cluster::Forest;
+use crate::common::streams::{config, raise};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn three_planted_at_one_moment_are_one_forest_each_time() {
+    rounds("planted at once", (3, 20), |_, server| {
+        let mut forest = Forest::new(server);
+        for _ in 0..3 {
+            forest.plant();
+        }
+        forest.until_well();
+        let founder = forest.record()["founder"].as_str().unwrap().to_owned();
+        forest.stop();
+        format!("one group, founded by {founder}")
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn any_agent_may_be_killed_while_it_grows() {
+    killed(Victim::Agent);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn any_engine_may_be_killed_while_it_grows() {
+    killed(Victim::Engine);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_witness_may_be_killed_while_it_grows() {
+    killed(Victim::Witness);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn any_host_may_be_killed_while_it_grows() {
+    killed(Victim::Host);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn all_of_it_may_be_killed_while_it_grows() {
+    killed(Victim::All);
+}
+
+fn killed(victim: Victim) {
+    rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut forest = Forest::grown(server, 1);
+        let client = Client::connect(&forest.clients());
+        client.run(|js| async move {
+            let config = stream::Config {
+                name: "orders".into(),
+                subjects: vec!["orders.>".into()],
+                ..Default::default()
+            };
+            make(&js, config).await;
+        });
+        let publisher = Publisher::start(forest.clients(), "orders.new");
+        let mut told = Vec::new();
+        let mut hurt = |forest: &mut Forest, times: u64| {
+            for _ in 0..times {
+                let wait = Duration::from_millis(random.random_range(0..2500));
+                moment(wait);
+                told.push(format!("{} after {} ms", kill(forest, victim, &mut random), wait.as_millis()));
+            }
+        };
+        for times in [1 + seed % 3, 1 + seed / 3 % 3] {
+            forest.plant();
+            hurt(&mut forest, times);
+        }
+        forest.until_well();
+        let mut publishers = vec![("orders", publisher)];
+        // Of what is replicated nothing may be lost either.
+        until("a stream of three replicas is made", || {
+            client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
+        });
+        raise(&client, &["orders"], 3);
+        publishers.push(("copies", Publisher::start(forest.clients(), "copies.new")));
+        hurt(&mut forest, 2);
+        forest.until_well();
+        let (mut count, mut gap) = (0, Duration::ZERO);
+        for (name, publisher) in publishers {
+            until(&format!("{name} takes messages"), || (publisher.count() > 100).then_some(()));
+            let published = publisher.stop();
+            let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, name).await });
+            let lost: Vec<_> =
+                published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+            assert_eq!(lost, [&0; 0], "{victim:?}, round {seed}, {name}: acknowledged and gone");
+            count += published.acknowledged.len();
+            gap = gap.max(published.longest_gap);
+        }
+        forest.stop();
+        format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
+    });
+}

@@ -1,0 +1,219 @@
+//! What befalls a forest: many nodes at once, nodes that are away, rebuilt, killed, and a share that is away.
+
+use std::fs;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, Publisher, make};
+use forest_tests::hangfs::HangFs;
+use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
+use forest_tests::wait::{until, until_value};
+use forest_tests::{nats, process};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::cluster::{Forest, until_went_on};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn what_another_wrote_is_acted_on_long_before_the_next_pass() {
+    // Far longer than this test waits.
+    let mut node = node("grove-node-1", &nats::server()).poll_interval("10m").start();
+    node.until_pass();
+    let text = fs::read_to_string(&node.registry).unwrap();
+    let mut registry: Value = serde_json::from_str(&text).unwrap();
+    let peer = serde_json::json!({"id": "grove-node-2", "ip": "127.0.0.9", "forest_id": "grove"});
+    registry["nodes"]["grove"].as_array_mut().unwrap().push(peer);
+    let new = node.registry.with_extension("new");
+    fs::write(&new, registry.to_string()).unwrap();
+    fs::rename(&new, &node.registry).unwrap();
+    until("the engine is told of its peer", || {
+        let config = fs::read_to_string(node.path("run/nats-server.conf")).unwrap();
+        config.contains("@127.0.0.9:6222").then_some(())
+    });
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn what_a_command_asks_for_is_begun_long_before_the_next_pass() {
+    let mut node = node("grove-node-1", &nats::server()).poll_interval("10m").start();
+    node.until_pass();
+    let before = node.engine_pid();
+    let restarted = node.run(&["restart", "--wait", "300s"]);
+    assert!(restarted.status.success(), "{restarted:?}");
+    assert_ne!(node.engine_pid(), before);
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn joiners_wait_for_the_founder_that_is_away() {
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 1);
+    assert_eq!(forest.nodes[0].stop(), Some(0));
+    forest.plant();
+    forest.plant();
+    for node in &forest.nodes[1..] {
+        let check = node.until_reason("engine:process", "waits_for_founder");
+        assert!(check["output"].as_str().unwrap().contains("grove-node-1"), "{check:#}");
+    }
+    forest.nodes[0].start();
+    forest.until_well();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_founder_rebuilt_empty_joins_its_own_forest() {
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 3);
+    assert_eq!(forest.nodes[0].stop(), Some(0));
+    for dir in ["state", "run", "jetstream"] {
+        fs::remove_dir_all(forest.nodes[0].path(dir)).unwrap();
+    }
+    forest.nodes[0].start();
+    forest.until_well();
+    forest.nodes[1..].iter().for_each(until_went_on);
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn all_come_back_while_the_share_is_away() {
+    let server = nats::server();
+    for count in [1, 3] {
+        let mut forest = Forest::grown(&server, count);
+        // One that was stopped before would miss a witness that has gone since.
+        until("all keep the record as it is now", || {
+            let shared = fs::read(forest.share.path().join("share/secrets/grove.json")).ok()?;
+            let keeps =
+                |node: &Node| fs::read(node.path("state/secrets.json")).is_ok_and(|kept| kept == shared);
+            forest.nodes.iter().all(keeps).then_some(())
+        });
+        forest.stop();
+        let (share, aside) = (forest.share.path().join("share"), forest.share.path().join("aside"));
+        // A file, so that nothing can be made where the share stood; swapped at one stroke, so that there is no
+        // moment in which something could.
+        fs::write(&aside, "").unwrap();
+        let swap = || renameat_with(CWD, &share, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
+        swap();
+        forest.nodes.iter_mut().for_each(Node::start);
+        for node in &forest.nodes {
+            let size = if count < 3 { count + 1 } else { count };
+            let is_back = |check: &Value| check["observedValue"] == size && check["status"] == "pass";
+            until_value(
+                &format!("{} has a meta leader again", node.id),
+                || node.check("nats:jetstream"),
+                is_back,
+            );
+            assert_ne!(node.check("registry:entry")["status"], "pass");
+        }
+        swap();
+        forest.until_well();
+        forest.stop();
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_share_that_hangs_stops_no_message_and_any_nodes_page_says_so() {
+    let mut forest = Forest::new(&nats::server());
+    let (backing, at) = (forest.share.path().join("disk"), forest.share.path().join("share"));
+    for dir in [&backing, &at] {
+        fs::create_dir(dir).unwrap();
+    }
+    let share = HangFs::mount(&backing, &at).unwrap();
+    for _ in 0..3 {
+        forest.plant();
+    }
+    forest.until_well();
+    Client::connect(&forest.clients()).run(|js| async move {
+        let (name, subjects) = ("ORDERS".to_owned(), vec!["orders".to_owned()]);
+        make(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
+    });
+    let publisher = Publisher::start(forest.clients(), "orders");
+    share.hang();
+    for node in &forest.nodes {
+        node.until_reason("registry:entry", "registry_hung");
+    }
+    let before = publisher.count();
+    until("messages are acknowledged", || (publisher.count() > before + 50).then_some(()));
+    let page = until("the page tells of the share and of the stream", || {
+        let page = forest.nodes[0].get("/")?.body;
+        (page.matches("registry_hung").count() >= 3 && page.contains(">ORDERS<")).then_some(page)
+    });
+    // `make pictures` has a browser draw it.
+    if let Some(file) = std::env::var_os("FOREST_PAGE") {
+        fs::write(file, page).unwrap();
+    }
+    share.resume();
+    let acknowledged = publisher.stop().acknowledged;
+    let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "ORDERS").await });
+    assert!(acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
+    forest.until_well();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn any_node_tells_of_all_and_names_the_silent() {
+    let mut forest = Forest::grown(&nats::server(), 3);
+    for node in &forest.nodes {
+        // Who finds no time to answer within a second is called silent.
+        let told = until_value(
+            "all answer, and are well",
+            || node.get("/forest").unwrap().json(),
+            |told| told["silent"] == serde_json::json!([]) && told["status"] == "pass",
+        );
+        let ids: Vec<_> = told["nodes"].as_array().unwrap().iter().map(|node| &node["node_id"]).collect();
+        assert_eq!(ids, ["grove-node-1", "grove-node-2", "grove-node-3"]);
+        assert!(told["nodes"].as_array().unwrap().iter().all(|node| node["health"]["status"] == "pass"));
+    }
+    // An agent that is gone with its engine.
+    let lost = &mut forest.nodes[1];
+    lost.signal(Signal::KILL);
+    assert_eq!(lost.ended(), None);
+    lost.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
+    // What was gathered a moment ago is told once more.
+    until_value(
+        "the silent one is named",
+        || forest.nodes[2].get("/forest").unwrap().json(),
+        |told| told["silent"] == serde_json::json!(["grove-node-2"]) && told["status"] == "warn",
+    );
+    until_value(
+        "the leader misses it",
+        || forest.nodes[0].check("nats:jetstream"),
+        |check| {
+            let output = check["output"].as_str().unwrap_or_default();
+            check["reason"] == "member_not_current" && output.contains("grove-node-2")
+        },
+    );
+    forest.nodes[1].start();
+    forest.until_well();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_witness_of_before_that_nobody_remembers_the_name_of_is_taken_out() {
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 3);
+    // One that has been in the group, and dies with all that knew it. A name that was taken out is not let in.
+    let founder = forest.record()["founder"].as_str().unwrap().to_owned();
+    let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
+    let mut ghost = forest.start_server(&format!("w-{}-1", other.id));
+    for node in &forest.nodes {
+        until_value("it is counted", || node.check("nats:jetstream"), |check| check["observedValue"] == 4);
+    }
+    let engines = forest.engine_pids();
+    for pid in &engines {
+        process::signal(*pid, Signal::KILL);
+    }
+    ghost.kill().unwrap();
+    ghost.wait().unwrap();
+    forest.until_restarted(&engines.into_iter().enumerate().collect::<Vec<_>>());
+    forest.until_well();
+    forest.stop();
+}

@@ -1,0 +1,97 @@
+//! Three or more that the laptop plants together found their group without a witness, or with one where they do not come.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+
+use forest_tests::nats;
+use forest_tests::node::node;
+use forest_tests::wait::{moment, until};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+
+use crate::common::chaos::{Victim, kill, rounds};
+use crate::common::cluster::Forest;
+
+/// A forest of which the laptop has said that three come; so many of them have.
+fn announced(server: &Path, come: usize) -> Forest {
+    let mut forest = Forest::new(server);
+    let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));
+    fs::create_dir_all(forest.registry().parent().unwrap()).unwrap();
+    fs::write(forest.registry(), json!({"forests": {"grove": {"founders": founders}}}).to_string()).unwrap();
+    for _ in 0..come {
+        forest.plant();
+    }
+    forest
+}
+
+fn has_fallen_back(forest: &Forest) -> bool {
+    let mut events = forest.nodes.iter().filter_map(|node| node.get("/events"));
+    events.any(|events| events.body.contains("did not come in time"))
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn three_that_come_in_time_never_have_a_witness() {
+    let server = nats::server();
+    // On a machine that stands still for seconds they do not.
+    let mut forest = until("three come in time", || {
+        let forest = announced(&server, 3);
+        forest.until_well();
+        (!has_fallen_back(&forest)).then_some(forest)
+    });
+    assert_eq!(forest.record()["witness_epoch"], 0);
+    assert!(!forest.secrets().is_pairing);
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn where_one_does_not_come_the_founder_takes_a_witness_and_says_so() {
+    let mut forest = announced(&nats::server(), 2);
+    forest.until_well();
+    assert!(has_fallen_back(&forest));
+    forest.plant();
+    forest.until_well();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_partner_whose_server_never_comes_costs_nobody_but_itself() {
+    let mut forest = announced(&nats::server(), 1);
+    until("it has founded", || forest.record()["founder"].as_str().map(drop));
+    let taken = [2, 3].map(|n| {
+        let mut other =
+            node(&format!("grove-node-{n}"), &forest.server).registry(forest.registry()).prepare();
+        let port = TcpListener::bind((other.ip, 8222)).unwrap();
+        other.start();
+        forest.nodes.push(other);
+        port
+    });
+    until("the founder has a leader", || forest.nodes[0].health()["leader"].as_str().map(drop));
+    assert!(has_fallen_back(&forest));
+    drop(taken);
+    forest.until_well();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn founders_killed_at_any_moment_make_one_group() {
+    rounds("founding", (2, 20), |seed, server| {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut forest = announced(server, 3);
+        let told = [(); 3].map(|()| {
+            moment(Duration::from_millis(random.random_range(0..700)));
+            let victim =
+                [Victim::Agent, Victim::Engine, Victim::Host, Victim::All][random.random_range(0..4)];
+            format!("{victim:?} of {}", kill(&mut forest, victim, &mut random))
+        });
+        forest.until_well();
+        forest.stop();
+        format!("one group; killed: {}", told.join(", "))
+    });
+}

@@ -1,0 +1,109 @@
+//! Certificates that last for a minute, and clocks that are a day off: no route is closed, and nobody is cut off.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, Publisher, make};
+use forest_tests::node::{Node, node};
+use forest_tests::stored::numbers;
+use forest_tests::wait::{rounds, until, until_value};
+use forest_tests::{http, nats, process};
+use rustix::process::Signal;
+
+use crate::common::cluster::Forest;
+
+/// Longer than an acknowledgement takes on any machine. That nobody is cut off the routes show.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The connections between the servers, by their own numbers.
+fn routes(forest: &Forest) -> BTreeSet<(String, u64)> {
+    let of = |node: &Node| {
+        let told = http::get((node.ip, 8222).into(), "/routez").unwrap().json();
+        let rids = told["routes"].as_array().unwrap().iter().map(|route| route["rid"].as_u64().unwrap());
+        rids.map(|rid| (node.id.clone(), rid)).collect::<Vec<_>>()
+    };
+    forest.nodes.iter().flat_map(of).collect()
+}
+
+fn certificate(node: &Node) -> String {
+    node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
+}
+
+/// FOREST_CHAOS=long: ten times.
+#[test]
+#[ignore = "slow: make test-full"]
+fn certificates_of_a_minute_are_renewed_under_load_and_no_route_is_closed() {
+    let server = nats::server();
+    let mut forest = Forest::new(&server);
+    for n in 1..=3 {
+        let node = node(&format!("grove-node-{n}"), &server).registry(forest.registry());
+        forest.nodes.push(node.config("certificate_lifetime: 1m").start());
+    }
+    forest.until_well();
+    Client::connect(&forest.clients()).run(|js| async move {
+        let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
+        make(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
+    });
+    let publisher = Publisher::patient(forest.clients(), "all", PATIENCE);
+    let stood = routes(&forest);
+    for _ in 0..rounds(1, 10) {
+        for (node, before) in forest.nodes.iter().map(|node| (node, certificate(node))).collect::<Vec<_>>() {
+            until_value("its certificate is renewed", || certificate(node), |now| *now != before);
+        }
+    }
+    // There are several between two servers, and the last of them may have come since.
+    assert!(routes(&forest).is_superset(&stood), "{}: a route was closed", server.display());
+    let published = publisher.stop();
+    let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
+    assert_eq!(published.sent, published.acknowledged.len());
+    assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
+    // Who starts anew shows the latest one, and is let in.
+    process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+    forest.until_well();
+    forest.stop();
+}
+
+/// The library that tells a program another time.
+fn faketime() -> PathBuf {
+    let places = fs::read_dir("/usr/lib").unwrap().flatten();
+    let found = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
+    found.expect("libfaketime: make test-tools installs it")
+}
+
+/// A node whose agent goes by the clock in the file `clock`.
+fn dreamer(forest: &Forest, clock: &Path) -> Node {
+    let node = node("grove-node-2", &forest.server).registry(forest.registry());
+    let node = node.env("LD_PRELOAD", faketime().to_str().unwrap());
+    let node = node.env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()).env("FAKETIME_NO_CACHE", "1");
+    node.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").start()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_agent_whose_clock_is_a_day_off_is_cut_off_by_nobody() {
+    let mut forest = Forest::new(&nats::server());
+    let clock = forest.share.path().join("clock");
+    fs::write(&clock, "+23h").unwrap();
+    forest.plant();
+    let second = dreamer(&forest, &clock);
+    forest.nodes.push(second);
+    forest.plant();
+    forest.until_well();
+    let hours = |node: &Node| {
+        let time: jiff::Timestamp = node.check("nats:server")["time"].as_str().unwrap().parse().unwrap();
+        time.duration_since(jiff::Timestamp::now()).as_hours()
+    };
+    for (told, off) in [("-23h", -23..=-22), ("+23h", 22..=23), ("+0", 0..=0)] {
+        let before = routes(&forest);
+        fs::write(&clock, told).unwrap();
+        until("the agent goes by that", || off.contains(&hours(&forest.nodes[1])).then_some(()));
+        forest.until_well();
+        assert!(routes(&forest).is_superset(&before), "{told}: a route was closed");
+        process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+        forest.until_well();
+    }
+    forest.stop();
+}

@@ -1,0 +1,86 @@
+//! What engines are given on their way from the laptop: values through the forest's secrets, files beside the programs,
+//! nothing of either through the provider.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use forest_tests::cloud::Behind;
+use forest_tests::cloud::laptop::said;
+use forest_tests::wait::until_value;
+use forest_tests::{nats, programs, stand_in};
+use serde_json::json;
+
+use crate::common::cloud::{behind, nothing_is_left, well};
+use crate::common::schema::check as fits;
+
+const VALUE: &str = "gift-of-the-laptop";
+const YAML: &str = "# gift-of-forest.yaml\ntreehouses: {}\n";
+
+/// What programs have the value in their environment.
+fn programs_with_it() -> Vec<String> {
+    let pids = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let read = |dir: &Path, name| {
+        String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap_or_default()).into_owned()
+    };
+    pids.filter(|dir| read(dir, "environ").contains(VALUE))
+        .map(|dir| read(&dir, "comm").trim().to_owned())
+        .collect()
+}
+
+fn given(command: &mut Command) -> &mut Command {
+    command.env("KEY", VALUE)
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn engines_are_given_it_by_the_share_and_the_provider_sees_none() {
+    let (cloud, laptop) = behind(Behind::Machine);
+    let path = laptop.path("programs");
+    fs::create_dir(&path).unwrap();
+    programs::copy(&nats::server(), &path.join("nats-server"));
+    fs::write(laptop.path("forest.yaml"), YAML).unwrap();
+    let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
+    let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
+    plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
+    let dry = said(given(&mut plant).arg("--dry-run")).exits(0);
+    assert!(dry.out.contains("- KEY") && !dry.out.contains("gift-of"), "{}", dry.out);
+    let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
+    plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
+    let planted = said(given(&mut plant)).exits(0);
+    assert!(!format!("{planted:?}").contains("gift-of"));
+    let told: String = cloud.api.world().log.iter().map(|seen| seen.body.to_string()).collect();
+    assert!(
+        told.contains("path: forest.yaml") && !told.contains("gift-of"),
+        "the provider is told of it: {told}"
+    );
+    assert!(!cloud.registry().to_string().contains("gift-of"));
+    let programs = programs_with_it();
+    assert!(!programs.is_empty() && !programs.iter().any(|name| name == "forest-agent"), "{programs:?}");
+
+    let listed = laptop.run(&["env", "grove", "--json"]).exits(0).json();
+    fits("env", &listed);
+    assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
+    said(laptop.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).exits(0);
+    let check = || laptop.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
+    until_value("the node says that it waits for a restart", check, |checks| {
+        checks["engine:process"][0]["reason"] == "engine_restart_needed"
+    });
+    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
+    nothing_is_left(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn what_only_the_registry_says_is_given_to_nobody() {
+    let (cloud, laptop) = well();
+    let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
+    said(given(&mut laptop.plant(&nats::server(), &args))).exits(0);
+    cloud.register("grove");
+    laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
+    let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
+    cloud.edit_registry(|registry| registry["forests"]["grove"]["gifts"]["files"] = json!([file]));
+    let refused = laptop.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
+    assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
+    assert_eq!(cloud.api.world().all("servers").len(), 2);
+}

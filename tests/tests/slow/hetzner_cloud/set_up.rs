@@ -1,0 +1,116 @@
+//! From a token alone to a configuration that works, and to a forest: a Storage Box is found, opened or ordered, once.
+
+use std::fs;
+
+use forest_tests::apache::USER;
+use forest_tests::cloud::laptop::said;
+use forest_tests::cloud::{Behind, Canned, Cloud, Laptop, Said};
+use forest_tests::hetzner::{Fault, Rule};
+use forest_tests::nats;
+use forest_tests::wait::until_value;
+use serde_json::{Value, json};
+
+use crate::common::cloud::{behind, well};
+
+const CONFIG: &str = "fresh.yaml";
+
+/// A laptop that has nothing but a token.
+struct Newcomer<'a>(&'a Cloud, &'a Laptop);
+
+impl<'a> Newcomer<'a> {
+    /// The project is empty.
+    fn new(cloud: &'a Cloud, laptop: &'a Laptop) -> Self {
+        cloud.api.without_boxes();
+        Self(cloud, laptop)
+    }
+
+    fn bare(&self, command: &mut std::process::Command) -> Said {
+        said(command.env_remove("STORAGEBOX_PASSWORD").env("MORPHEUS_CONFIG", CONFIG))
+    }
+
+    fn run(&self, args: &[&str]) -> Said {
+        self.bare(&mut self.1.command(args))
+    }
+
+    fn boxes(&self) -> Vec<Value> {
+        self.0.api.world().all("storage_boxes")
+    }
+
+    fn accounts(&self) -> Vec<Value> {
+        self.0.api.world().all("subaccounts")
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_token_and_two_commands_make_a_forest_of_three() {
+    let (cloud, laptop) = behind(Behind::Machine);
+    let newcomer = Newcomer::new(&cloud, &laptop);
+    let asked = newcomer.run(&["init", "cloud"]).exits(2);
+    assert!(asked.err.contains("bx11 (1 TB) in fsn1, 3.20 EUR a month"), "{asked:?}");
+    assert_eq!(newcomer.boxes(), [Value::Null; 0], "nothing is ordered unasked");
+
+    newcomer.run(&["init", "cloud", "--yes"]).exits(0);
+    let [ordered] = &newcomer.boxes()[..] else { panic!("one box") };
+    assert_eq!(ordered["labels"], json!({"managed-by": "morpheus"}));
+    assert_eq!(ordered["protection"]["delete"], true);
+    let config = fs::read_to_string(laptop.path(CONFIG)).unwrap();
+    assert!(config.contains("# Nodes have IPv6"), "the comments are there still");
+    let [own] = &newcomer.accounts()[..] else { panic!("one account") };
+    assert_eq!(own["home_directory"], "morpheus", "the laptop cannot open all else of the box");
+    assert!(config.contains(own["username"].as_str().unwrap()), "{config}");
+    newcomer.run(&["init", "cloud", "--yes"]).exits(1);
+
+    newcomer.bare(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
+    // A node that is well may warn for a moment on a loaded machine.
+    until_value("all are well", || newcomer.run(&["status", "grove"]), |said| said.code == Some(0));
+    assert_eq!(newcomer.accounts().len(), 4, "each node has one as well");
+    newcomer.run(&["teardown", "grove", "--yes"]).exits(0);
+    assert_eq!(newcomer.boxes().len(), 1, "it is the person's, and bears the next forest");
+    assert_eq!(newcomer.accounts(), std::slice::from_ref(own));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn one_that_is_cut_short_at_any_call_goes_on_and_orders_nothing_twice() {
+    let (cloud, laptop) = well();
+    let newcomer = Newcomer::new(&cloud, &laptop);
+    let mut cut = 0;
+    for calls in 0.. {
+        cloud.api.inject(Rule::next(Fault::Refuse(403, "forbidden")).after(calls));
+        let code = newcomer.run(&["init", "cloud", "--yes"]).code;
+        assert_eq!(newcomer.boxes().len().max(1), 1);
+        cloud.api.world().rules.clear();
+        if code == Some(0) {
+            break;
+        }
+        cut += 1;
+        // And where the answer alone is lost.
+        cloud.api.inject(Rule::next(Fault::Lost).after(calls));
+    }
+    assert!(cut > 3 && newcomer.boxes().len() == 1, "{cut}");
+    assert_eq!(newcomer.accounts().len(), 1);
+    newcomer.run(&["check", "storage"]).exits(0);
+    cloud.api.shut_boxes();
+    let shut = newcomer.run(&["check", "storage"]).exits(1);
+    assert!(shut.out.contains("off: WebDAV; morpheus check storage --fix"), "{shut:?}");
+    newcomer.run(&["check", "storage", "--fix"]).exits(0);
+    newcomer.run(&["check", "storage"]).exits(0);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_persons_own_is_opened_only_when_he_says_so() {
+    let (cloud, laptop) = behind(Behind::Canned(Canned::well()));
+    let newcomer = Newcomer::new(&cloud, &laptop);
+    let host = cloud.api.world().storage.1.clone();
+    cloud.api.put_box("files", USER, &host);
+    let run = |args: &[&str]| newcomer.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());
+    let asked = run(&[]).exits(2);
+    assert!(asked.err.contains("switch on WebDAV, SMB, external reachability"), "{asked:?}");
+    assert_eq!(newcomer.boxes()[0]["access_settings"]["webdav_enabled"], false);
+    run(&["--yes"]).exits(0);
+    let [found] = &newcomer.boxes()[..] else { panic!("no other is ordered") };
+    assert_eq!(found["access_settings"]["ssh_enabled"], false, "what is not needed stays as it is");
+    assert_eq!(found["protection"]["delete"], false);
+}

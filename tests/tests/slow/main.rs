@@ -1,0 +1,30 @@
+//! Slow and repeated scenarios. Many need root. `make test-full` runs them.
+
+// This attribute lets helper functions use `unwrap`, as clippy allows in tests.
+#![cfg(test)]
+
+mod ailing;
+mod cluster;
+mod hetzner_cloud;
+mod morpheus;
+mod nimsforest;
+mod state_files;
+mod webdav;
+
+#[path = "../common/mod.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod common;
+#[path = "../common/webdav/mod.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod webdav_common;
+
+// The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.
+#[path = "../../../core/tests/it/bench.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod bench;
+#[path = "../../../core/tests/it/every_call.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod every_call;
+#[path = "../../../core/tests/it/faulty.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod faulty;

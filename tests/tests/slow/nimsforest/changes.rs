@@ -1,0 +1,194 @@
+//! A forest with NimsForest shrinks, grows and goes over to newer programs while messages come in, and none that was
+//! acknowledged is lost.
+
+use std::fs;
+use std::path::Path;
+
+use async_nats::jetstream::stream::Config;
+use forest_tests::client::{Client, make, put};
+use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::process;
+use forest_tests::wait::{until, until_value};
+use rustix::process::Signal;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::common::failover::{HOSTS, active, power_off, until_whole, until_written_down};
+use crate::common::schema;
+
+/// What `forest-agent` on host `n` says to these arguments, and whether it succeeds.
+fn run(forest: &Forest, n: usize, args: &[&str]) -> (bool, Value) {
+    let output = forest.nodes[n - 1].run(args);
+    let told = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    eprintln!("{args:?} on host {n}: {told} {}", String::from_utf8_lossy(&output.stderr));
+    (output.status.success(), told)
+}
+
+/// Streams of others' that have one copy each, wherever the servers put them, and one of three.
+const OTHERS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
+
+fn make_others(client: &Client) {
+    client.run(async |jetstream| {
+        for (name, num_replicas) in OTHERS {
+            let subjects = vec![format!("{name}.>")];
+            let config = Config { name: name.to_owned(), subjects, num_replicas, ..Config::default() };
+            make(&jetstream, config).await;
+            put(&jetstream, &format!("{name}.1"), "kept").await;
+        }
+    });
+}
+
+/// How many messages these streams have, where all can be asked.
+fn kept(client: &Client) -> Option<u64> {
+    client.run(async |jetstream| {
+        let mut count = 0;
+        for (name, _) in OTHERS {
+            count += jetstream.get_stream(name).await.ok()?.cached_info().state.messages;
+        }
+        Some(count)
+    })
+}
+
+fn until_more(feed: &Feed) {
+    let count = feed.count();
+    until("messages come in", || (feed.count() > count + 20).then_some(()));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn one_node_becomes_three_and_one_and_three_again() {
+    let mut forest = Forest::new(5);
+    forest.plant();
+    let first = active(&forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| forest.plant());
+    until_whole(&forest, first);
+    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
+    let (leaves, last) = (others[0], others[1]);
+    make_others(&forest.client(last));
+    let feed = Feed::start(&forest.lab, last);
+    until_more(&feed);
+
+    // One that stands by. Its agent makes place for another in the middle of it.
+    std::thread::scope(|scope| {
+        let left = scope.spawn(|| run(&forest, leaves, &["leave", "--json"]));
+        let record = forest.path("share/secrets/grove.json");
+        until("it leaves", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
+        forest.nodes[leaves - 1].signal(Signal::HUP);
+        let (done, told) = left.join().unwrap();
+        assert!(done && told["status"] == "left", "{told:#}");
+        schema::check("leave", &told);
+    });
+    assert_eq!(active(&forest, &[first, last]), first);
+    until_more(&feed);
+
+    // The one that runs NimsForest, and has all that there is.
+    let (done, told) = run(&forest, first, &["leave", "--json"]);
+    assert!(done && told["status"] == "left", "{told:#}");
+    assert_eq!(active(&forest, &[last]), last);
+    until_more(&feed);
+    until_value("all that others had is there", || kept(&forest.client(last)), |kept| *kept == Some(4));
+
+    HOSTS[..2].iter().for_each(|_| forest.plant());
+    until_whole(&forest, last);
+    assert_eq!(active(&forest, &[last, 4, 5]), last);
+    forest.nothing_is_lost(last, &feed.stop());
+}
+
+/// A server begins with what was decided before it last wrote that down. One that had the only copies does so soon after
+/// the others have theirs: it would lead them once more for a moment, and write what comes in at the wrong place.
+#[test]
+#[ignore = "slow: make test-full"]
+fn killed_soon_after_others_have_got_copies_it_loses_nothing() {
+    let mut forest = Forest::new(HOSTS.len());
+    // As often as nodes look by themselves.
+    let plant = |forest: &mut Forest| {
+        let node = forest.next().poll_interval("5s").start();
+        forest.nodes.push(node);
+    };
+    plant(&mut forest);
+    let first = active(&forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| plant(&mut forest));
+    until_whole(&forest, first);
+    let feed = Feed::start(&forest.lab, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    until_written_down(&forest, first);
+    until_more(&feed);
+    let lives = forest.operational();
+    process::signal(forest.nodes[first - 1].engine_pid(), Signal::KILL);
+    until("it is operational again", || (forest.operational() > lives).then_some(()));
+    until_more(&feed);
+    forest.nothing_is_lost(first, &feed.stop());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_dead_node_is_forgotten_and_another_comes_in_its_place() {
+    let mut forest = Forest::new(4);
+    HOSTS.iter().for_each(|_| forest.plant());
+    let first = active(&forest, &HOSTS);
+    until_whole(&forest, first);
+    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
+    let feed = Feed::start(&forest.lab, others[0]);
+    until_more(&feed);
+    power_off(&mut forest, first);
+    let now = active(&forest, &others);
+    let dead = forest.nodes[first - 1].id.clone();
+    let (done, told) = run(&forest, now, &["forget", &dead, "--json"]);
+    assert!(done, "{told:#}");
+    schema::check("forget", &told);
+    let registry = fs::read_to_string(forest.path("share/registry.json")).unwrap();
+    let registry: Value = serde_json::from_str(&registry).unwrap();
+    let nodes = registry["nodes"]["grove"].as_array().unwrap();
+    assert!(nodes.iter().all(|node| node["id"] != *dead), "{registry:#}");
+    until_more(&feed);
+
+    forest.plant();
+    let hosts = [others[0], others[1], 4];
+    let now = active(&forest, &hosts);
+    until_whole(&forest, now);
+    until_more(&feed);
+    forest.nothing_is_lost(now, &feed.stop());
+}
+
+pub(super) fn url(path: &Path) -> String {
+    format!("file://{}", path.display())
+}
+
+pub(super) fn sha256(path: &Path) -> String {
+    Sha256::digest(fs::read(path).unwrap()).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Starts the next node, whose NimsForest is downloaded.
+pub(super) fn plant_by_download(forest: &mut Forest, program: &Path) {
+    let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
+    fs::create_dir(engine.parent().unwrap()).unwrap();
+    let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(program), sha256(program));
+    let node = forest.next_by(&engine).given(&download).start();
+    forest.nodes.push(node);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn three_nodes_go_over_to_a_newer_nimsforest_one_after_the_other() {
+    let mut forest = Forest::new(HOSTS.len());
+    let [old, new] = ["old", "new"].map(|name| forest.program(name, &[("GENERATION", name)]));
+    HOSTS.iter().for_each(|_| plant_by_download(&mut forest, &old));
+    let first = active(&forest, &HOSTS);
+    until_whole(&forest, first);
+    let feed = Feed::start(&forest.lab, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    until_more(&feed);
+    // The active one first: NimsForest is where it is not just being restarted.
+    let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));
+    for n in order {
+        let (url, sha256) = (url(&new), sha256(&new));
+        let (done, told) =
+            run(&forest, n, &["upgrade", "--json", "--engine", &url, "--engine-sha256", &sha256]);
+        assert!(done, "{told:#}");
+        until_whole(&forest, active(&forest, &HOSTS));
+        until_more(&feed);
+    }
+    let now = active(&forest, &HOSTS);
+    let environment = format!("/proc/{}/environ", forest.nodes[now - 1].engine_pid());
+    let environment = fs::read_to_string(environment).unwrap();
+    assert!(environment.contains("GENERATION=new"), "{}", environment.replace('\0', "\n"));
+    forest.nothing_is_lost(now, &feed.stop());
+}

@@ -1,0 +1,330 @@
+//! Every file in which a node keeps its state, cut, emptied, deleted or replaced by its older self, while it runs and
+//! before a start: the node is well again by itself, its server has not noticed, and what the file said is back. The
+//! table of docs/state.md.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::PathBuf;
+
+use async_nats::jetstream::stream;
+use forest_core::registry::{
+    FsDoor, Limits, Outcome, Owner, Registry, SystemClock, UpdateOptions, bury, edit_forest, update,
+};
+use forest_core::time::rfc3339;
+use forest_tests::client::{Client, make};
+use forest_tests::node::{Node, node};
+use forest_tests::wait::{until, until_value};
+use forest_tests::{http, nats};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+/// What becomes of a file that was damaged while its node runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// It says again what it said.
+    Back,
+    /// It is left as it is: nobody misses it before the next start, or at all.
+    Left,
+}
+use End::{Back, Left};
+
+/// Files that are damaged together, and how it ends.
+const ROWS: &[(&[&str], End)] = &[
+    (&["state/limits.json"], Back),
+    (&["state/cluster.json"], Back),
+    (&["state/engine-version.json"], Back),
+    (&["state/store.json"], Back),
+    (&["jetstream/forest-store.json"], Back),
+    (&["state/registry.json"], Back),
+    (&["state/secrets.json"], Back),
+    (&["state/format.json"], Left),
+    (&["state/instance"], Left),
+    (&["state/removed"], Left),
+    (&["state/leave.json"], Left),
+    (&["state/take-over.json"], Left),
+    (&["state/restart.json"], Left),
+    (&["state/events.json"], Left),
+    (&["state/log/engine.log"], Left),
+    (&["state/log/engine.position"], Left),
+    (&["run/nats-server.conf"], Back),
+    (&["run/nats-server.door"], Left),
+    (&["run/witness.conf"], Back),
+    (&["run/witness-credentials.json"], Back),
+    (&["run/engine-started.json"], Back),
+    (&["run/engine-behind.json"], Left),
+    (&["run/children.json"], Left),
+    (&["node-info.json"], Back),
+    (&["share/registry.json"], Back),
+    (&["share/registry.json", "share/.registry.last-good.json"], Back),
+    (&["share/secrets/grove.json"], Back),
+    (&["share/secrets/grove.json", "share/secrets/.grove.last-good.json"], Back),
+];
+
+/// What is done to a file: `now` it says this, `before` it said that. `None`: it is deleted.
+type Damage = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn cut() {
+    damaged_by(|now, _| Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() }));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn emptied() {
+    damaged_by(|_, _| Some(Vec::new()));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn deleted() {
+    damaged_by(|_, _| None);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn replaced_by_their_older_selves() {
+    damaged_by(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
+}
+
+fn damaged_by(damage: Damage) {
+    let mut grove = node("grove-node-1", &nats::server()).impatient(1500).prepare();
+    // More than any disk here has: limits that were derived anew would be lower, which no server takes while it runs.
+    fs::create_dir(grove.path("state")).unwrap();
+    fs::write(grove.path("state/limits.json"), r#"{"max_memory":67108864,"max_file":2199023255552}"#)
+        .unwrap();
+    grove.start();
+    grove.until_pass();
+    let mut bench = Bench { before: all_files(&grove), grove };
+    bench.goes_on();
+
+    for (files, end) in ROWS {
+        let engine = bench.grove.engine_pid();
+        let said = bench.damage(files, damage);
+        bench.until_well(&format!("{files:?} are damaged"));
+        if *end == Back {
+            for (file, said) in said {
+                until_value(&format!("{file} is back"), || bench.said(&file), |found| *found == said);
+            }
+        }
+        assert_eq!(bench.grove.engine_pid(), engine, "{files:?}: its server has not noticed");
+        assert_eq!(bench.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
+    }
+
+    // Before a start: all that is the node's own, then what the forest shares.
+    for place in ["share/registry", "share/secrets", "run", "state"] {
+        assert_eq!(bench.grove.stop(), Some(0));
+        let files = ROWS.iter().flat_map(|(files, _)| *files);
+        let of_place = |file: &&&str| file.replace("share/.", "share/").starts_with(place);
+        let files: Vec<&str> = files.filter(of_place).copied().collect();
+        bench.damage(&files, damage);
+        bench.grove.start();
+        bench.until_well(&format!("{place} is damaged before a start"));
+        bench.knows_all();
+    }
+    assert_eq!(bench.grove.stop(), Some(0));
+}
+
+struct Bench {
+    grove: Node,
+    /// What all files said before.
+    before: Vec<(String, Vec<u8>)>,
+}
+
+fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
+    let names = ROWS.iter().flat_map(|(files, _)| *files);
+    let read = |name: &&str| Some(((*name).to_owned(), fs::read(grove.path(name)).ok()?));
+    let mut files: Vec<_> = names.filter_map(read).collect();
+    // As it was while the forest was founded.
+    let cluster = files.iter_mut().find(|(name, _)| name == "state/cluster.json").unwrap();
+    cluster.1 = String::from_utf8(cluster.1.clone()).unwrap().replace("member", "founding").into_bytes();
+    files
+}
+
+impl Bench {
+    /// The laptop writes into the registry, a node is taken out, a stream gets a message.
+    fn goes_on(&mut self) {
+        let (grove, gone) = ("grove".parse().unwrap(), "grove-node-3".parse().unwrap());
+        let change = |registry: &Registry| {
+            let known = edit_forest(registry, &grove, Timestamp::now(), |record| {
+                record.insert("created_at".to_owned(), "then".into());
+                record.insert("next_node".to_owned(), 4.into());
+            });
+            Ok::<_, Infallible>(bury(&known.unwrap(), &grove, &gone, Timestamp::now()))
+        };
+        let door = FsDoor::open(&self.grove.path("share"), None).unwrap();
+        let (owner, options) = (Owner::current("laptop"), UpdateOptions::default());
+        let done = update(&door, &SystemClock, &owner, &Limits::default(), &options, change).unwrap();
+        assert_eq!(done, Outcome::Committed { restored: None });
+        let client = Client::connect(&[self.grove.client_address()]);
+        client.run(|js| async move {
+            let subjects = vec!["orders.>".to_owned()];
+            let config = stream::Config { name: "orders".to_owned(), subjects, ..stream::Config::default() };
+            make(&js, config).await;
+            js.publish("orders.new", "1".into()).await.unwrap().await.unwrap();
+        });
+        until_value(
+            "the node has seen it",
+            || self.said("state/registry.json"),
+            |kept| kept["forests"]["grove"]["next_node"] == 4,
+        );
+    }
+
+    /// Damages files, and returns what each said.
+    fn damage(&self, files: &[&str], damage: Damage) -> Vec<(String, Value)> {
+        let damaged = files.iter().map(|file| {
+            let (path, said) = (self.grove.path(file), self.said(file));
+            let now = fs::read(&path).unwrap_or_default();
+            let before = self.before.iter().find(|(name, _)| name == file);
+            match damage(&now, before.map_or(&[], |(_, text)| text)) {
+                Some(text) => fs::write(&path, text).unwrap(),
+                None => drop(fs::remove_file(&path)),
+            }
+            ((*file).to_owned(), said)
+        });
+        damaged.collect()
+    }
+
+    /// What a file says, but for when and how often it was written.
+    fn said(&self, file: &str) -> Value {
+        let text = fs::read(self.grove.path(file)).unwrap_or_default();
+        let mut value: Value = serde_json::from_slice(&text)
+            .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&text).into_owned()));
+        if let Some(root) = value.as_object_mut() {
+            root.remove("updated_at");
+            root.remove("revision");
+        }
+        value
+    }
+
+    /// Waits until all looks that begin from now on find the node well. Copies of what was corrupt are deleted, as a
+    /// person does.
+    #[track_caller]
+    fn until_well(&self, what: &str) {
+        let since = rfc3339(Timestamp::now());
+        until_value(
+            &format!("{what}, and all is well"),
+            || self.look(),
+            |health| {
+                let looked = health["checks"]["registry:entry"][0]["time"].as_str();
+                health["status"] == "pass"
+                    && health["step"] == "ready"
+                    && looked.is_some_and(|time| time > &*since)
+            },
+        );
+    }
+
+    fn look(&self) -> Value {
+        for dir in ["share", "share/secrets"] {
+            let files =
+                fs::read_dir(self.grove.path(dir)).into_iter().flatten().flatten().map(|file| file.path());
+            let corrupt = |path: &PathBuf| path.display().to_string().contains(".corrupt-");
+            files.filter(corrupt).for_each(|path| fs::remove_file(path).unwrap());
+        }
+        self.grove.health()
+    }
+
+    fn limits(&self) -> Value {
+        let config = &http::get((self.grove.ip, 8222).into(), "/jsz").unwrap().json()["config"];
+        json!([config["max_memory"], config["max_storage"]])
+    }
+
+    /// The message is there, and what the laptop recorded.
+    fn knows_all(&self) {
+        until("the stream has its message", || {
+            let jsz = http::get((self.grove.ip, 8222).into(), "/jsz").ok()?.json();
+            (jsz["messages"] == 1).then_some(())
+        });
+        // A look that was under way at the last write has not seen it.
+        until_value(
+            "the registry has what the laptop recorded",
+            || self.said("share/registry.json")["forests"]["grove"].clone(),
+            |record| record["next_node"] == 4 && record["removed"]["grove-node-3"].is_string(),
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn what_another_program_drops_from_the_registry_comes_back_and_is_told() {
+    let grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let mut bench = Bench { before: Vec::new(), grove };
+    bench.goes_on();
+    // As NimsForest's own library writes it.
+    let mut registry = bench.said("share/registry.json");
+    registry.as_object_mut().unwrap().remove("forests");
+    registry["nodes"]["wood"] = json!([{"id": "wood-1", "ip": "fd00::9", "forest_id": "wood"}]);
+    until("it is told", || {
+        // Whoever asks for no lease may be written over by one who just has it, and writes again.
+        if bench.said("share/registry.json").get("forests").is_some() {
+            fs::write(bench.grove.path("share/registry.json"), registry.to_string()).unwrap();
+        }
+        bench.grove.get("/events")?.body.contains("registry_behind").then_some(())
+    });
+    bench.until_well("the registry was cut");
+    bench.knows_all();
+    assert_eq!(
+        bench.said("share/registry.json")["nodes"]["wood"][0]["id"],
+        "wood-1",
+        "what was written stays"
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn nodes_that_earlier_tools_have_listed_get_agents() {
+    let share = tempfile::tempdir().unwrap();
+    let registry = share.path().join("registry.json");
+    let node = |n: u8| node(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
+    let mut nodes = [node(1), node(2)];
+    let listed: Vec<Value> = nodes
+        .iter()
+        .map(|node| json!({"id": node.id, "ip": node.ip.to_string(), "forest_id": "grove"}))
+        .collect();
+    fs::write(&registry, json!({"nodes": {"grove": listed}}).to_string()).unwrap();
+    nodes.iter_mut().for_each(Node::start);
+    for node in &mut nodes {
+        node.until_pass();
+    }
+    for node in &mut nodes {
+        assert_eq!(node.stop(), Some(0));
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn who_waits_for_lost_secrets_says_that_they_are_lost() {
+    let mut grove = node("grove-node-2", &nats::server()).prepare();
+    let listed = json!([{"id": "grove-node-1", "ip": "127.9.9.9", "metadata": {"instance": "x"}}]);
+    fs::create_dir(grove.path("share")).unwrap();
+    fs::write(&grove.registry, json!({"nodes": {"grove": listed}}).to_string()).unwrap();
+    grove.start();
+    grove.until_reason("registry:entry", "secrets_lost");
+    grove.until_reason("engine:process", "secrets_lost");
+    assert_eq!(grove.stop(), Some(0));
+}
+
+/// A program that asks for no lease writes back the list that it has read, and the tombstone comes back from a copy.
+#[test]
+#[ignore = "slow: make test-full"]
+fn who_was_taken_out_and_is_listed_again_is_no_peer() {
+    let mut grove = node("grove-node-1", &nats::server()).start();
+    grove.until_pass();
+    let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
+    registry["forests"]["grove"]["removed"]["grove-node-2"] = "2026-11-22T20:16:55Z".into();
+    let entry = json!({"id": "grove-node-2", "ip": "127.9.9.9", "forest_id": "grove"});
+    registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
+    fs::write(&grove.registry, registry.to_string()).unwrap();
+    until("the node has read it", || {
+        fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("127.9.9.9").then_some(())
+    });
+    let since = rfc3339(Timestamp::now());
+    let check = until_value(
+        "the peers were looked at since",
+        || grove.check("peers:reachable"),
+        |check| check["time"].as_str().is_some_and(|time| time > &*since),
+    );
+    assert_eq!((&check["status"], &check["peers"]), (&json!("pass"), &json!([])), "{check:#}");
+    assert_eq!(grove.stop(), Some(0));
+}

@@ -1,0 +1,4 @@
+//! The registry's WebDAV backend against real servers.
+
+mod load;
+mod servers;

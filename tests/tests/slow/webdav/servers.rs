@@ -1,0 +1,197 @@
+//! Servers of many makers: each either loses no update while the laptop's and the nodes' door are used at the same time,
+//! or is refused before anything is written. What comes of it is the table in docs/registry.md.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::panic::catch_unwind;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use forest_core::registry::{
+    Document as _, Door, FsDoor, Limits, Owner, Queue, Registry, SystemClock, UpdateError,
+};
+use forest_tests::apache::PASSWORD;
+use forest_tests::dav_servers::{Maker, Site};
+
+use crate::bench::{mark, marked};
+use crate::webdav_common::laptop::Laptop;
+
+/// Writers at each door.
+const WRITERS: usize = 8;
+const UPDATES: usize = 20;
+/// A refusal is a matter of seconds; an update would wait for two minutes.
+const SOON: Duration = Duration::from_secs(30);
+
+const MARK: &str =
+    "<!-- servers: the table below is made by a test; FOREST_WRITE_DOCS=1 make webdav writes it -->";
+
+/// What a server is good for.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Works {
+        /// Does it hold a PUT to If-Match?
+        heeds_conditions: bool,
+        /// Is a new version put in place of the old one, instead of written over it?
+        replaces: bool,
+    },
+    Refused(Reason),
+}
+
+/// What lies in the directory beside the files that a finished update leaves; of directories what is in them.
+fn leftovers(dir: &Path) -> Vec<String> {
+    let known = ["registry.json", ".registry.last-good.json", ".registry.flock"];
+    let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let others = entries.filter(|entry| !known.iter().any(|known| entry.file_name() == *known));
+    others
+        .map(|entry| match fs::read_dir(entry.path()) {
+            Ok(inside) => format!("{:?} with {:?}", entry.path(), inside.collect::<Vec<_>>()),
+            Err(_) => format!("{:?}", entry.path()),
+        })
+        .collect()
+}
+
+/// `morpheus check storage`: the status of the writing, and its reason.
+fn checked(site: &Site) -> (String, Option<String>) {
+    let (_, said) = Laptop::at(&site.url("registry.json")).says(PASSWORD, &["check", "storage"]);
+    let items = said["checks"].as_array().unwrap_or_else(|| panic!("{said}"));
+    let writing = items.iter().find(|item| item["name"] == "writing").unwrap_or_else(|| panic!("{said}"));
+    let text = |key: &str| writing[key].as_str().map(str::to_owned);
+    println!("  check: {}", text("detail").unwrap_or_default());
+    (text("status").unwrap(), text("reason"))
+}
+
+fn look_into(maker: Maker, updates: usize) -> Verdict {
+    let site = Site::start(maker);
+    let door = site.door("registry.json");
+    let begun = Instant::now();
+    let (status, reason) = checked(&site);
+    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: left by check");
+    let first = mark(&door, &SystemClock, &Owner::current("first"), &Limits::default(), "first");
+    let verdict = match first {
+        Ok(_) => {
+            assert_eq!(status, "pass", "{maker:?}: {reason:?}");
+            let inode = || fs::metadata(site.root().join("registry.json")).unwrap().ino();
+            let before = inode();
+            mark(&door, &SystemClock, &Owner::current("first"), &Limits::default(), "second").unwrap();
+            Verdict::Works { heeds_conditions: door.heeds_conditions(), replaces: inode() != before }
+        }
+        Err(UpdateError::Door(err)) => {
+            println!("  first write: {err}: {}", err.source);
+            assert_eq!(reason.as_deref(), Some(err.reason().code()), "{maker:?}: check says the same");
+            assert!(begun.elapsed() < SOON, "{maker:?}: refused after {:?}", begun.elapsed());
+            assert!(!site.root().join("registry.json").exists());
+            Verdict::Refused(err.reason())
+        }
+        Err(err) => panic!("{maker:?}: {err}"),
+    };
+    if matches!(verdict, Verdict::Works { .. }) {
+        contend(maker, &site, updates);
+    }
+    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: left behind");
+    verdict
+}
+
+/// Eight writers at each door.
+fn contend(maker: Maker, site: &Site, updates: usize) {
+    let temp = tempfile::tempdir().unwrap();
+    let queue = Arc::new(Queue::new(temp.path().join("queue.lock")));
+    // Hang detectors, and waiters that look more often than in earnest.
+    let long = Duration::from_secs(300);
+    let limits = Limits {
+        give_up: long,
+        queue_wait: long,
+        retry_max: Duration::from_millis(100),
+        ..Limits::default()
+    };
+    let write = |door: Box<dyn Door>, name: String| {
+        let owner = Owner::current(&name);
+        for update in 0..updates {
+            mark(&*door, &SystemClock, &owner, &limits, &format!("{name}-{update}"))
+                .unwrap_or_else(|err| panic!("{maker:?}, {name}: {}", forest_core::error::chain(&err)));
+        }
+    };
+    let begun = Instant::now();
+    thread::scope(|scope| {
+        for n in 0..WRITERS {
+            let (queue, write) = (&queue, &write);
+            scope.spawn(move || write(Box::new(site.door("registry.json")), format!("dav{n}")));
+            scope.spawn(move || {
+                write(
+                    Box::new(FsDoor::open(site.root(), Some(Arc::clone(queue))).unwrap()),
+                    format!("file{n}"),
+                );
+            });
+        }
+    });
+    println!("  {} updates in {:.1?}", 2 * WRITERS * updates, begun.elapsed());
+    let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
+    let names = (0..WRITERS)
+        .flat_map(|n| (0..updates).flat_map(move |at| [format!("dav{n}-{at}"), format!("file{n}-{at}")]));
+    let lost: Vec<String> = names.filter(|name| !marked(&registry, name)).collect();
+    assert!(lost.is_empty(), "{maker:?} lost {lost:?}");
+}
+
+/// Those whose MOVE wants a slash behind directories.
+#[test]
+#[ignore = "slow: make test-full"]
+fn lighttpd_and_nginx_lose_no_update() {
+    for (maker, heeds_conditions) in [(Maker::Lighttpd, true), (Maker::Nginx, false)] {
+        assert_eq!(look_into(maker, 5), Verdict::Works { heeds_conditions, replaces: true });
+    }
+}
+
+/// rclone shows a new file of a node's after five minutes.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_registry_that_the_server_does_not_show_yet_is_not_written_over() {
+    let site = Site::start(Maker::RcloneWithCache);
+    let door = site.door("registry.json");
+    assert_eq!(door.list("").unwrap(), [""; 0]);
+    let (owner, limits) = (Owner::current("test"), Limits::default());
+    mark(&FsDoor::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node").unwrap();
+    let refused = mark(&door, &SystemClock, &owner, &limits, "laptop").unwrap_err();
+    assert_eq!(refused.reason(), Some(Reason::RegistryServerUnfit), "{refused}");
+    let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
+    assert!(marked(&registry, "node"));
+    assert_eq!(leftovers(site.root()), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_table_of_servers_is_what_they_do() {
+    let mut failed = Vec::new();
+    let mut table = String::from(
+        "| server | eight writers at each door | a new version is | a changed file is told by |\n| --- | --- | --- | --- |\n",
+    );
+    for maker in Maker::ALL {
+        println!("{}", maker.name());
+        // The others' rows are wanted all the same.
+        let verdict = catch_unwind(|| look_into(maker, UPDATES));
+        let Ok(verdict) = verdict else {
+            failed.push(maker);
+            continue;
+        };
+        let row = match verdict {
+            Verdict::Works { heeds_conditions, replaces } => format!(
+                "lose nothing | {} | {}",
+                if replaces { "put in place whole" } else { "written over the old one" },
+                if heeds_conditions { "the server (`If-Match`)" } else { "a look right before" },
+            ),
+            Verdict::Refused(reason) => format!("refused: `{reason}` | | "),
+        };
+        table.push_str(&format!("| {} | {row} |\n", maker.name()));
+    }
+    assert!(failed.is_empty(), "neither work nor are refused: {failed:?}; the others:\n{table}");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/registry.md");
+    let text = fs::read_to_string(&path).unwrap();
+    let (before, rest) = text.split_once(MARK).expect("docs/registry.md has the mark of the table");
+    let after = rest.trim_start().split_once("\n\n").map_or("", |(_, after)| after);
+    let due = format!("{before}{MARK}\n\n{table}\n{after}");
+    if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
+        fs::write(&path, &due).unwrap();
+    }
+    assert!(fs::read_to_string(&path).unwrap() == due, "docs/registry.md says otherwise; due:\n{table}");
+}

@@ -1,0 +1,74 @@
+//! The agent's use of systemd and of the machine id. A mount namespace hides either from the agent.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use forest_tests::bounded;
+use forest_tests::node::{agent_binary, node};
+use forest_tests::running::HANG;
+use forest_tests::wait::{moment, until, until_value};
+use forest_tests::{http, nats, process, programs};
+use rustix::process::Signal;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use crate::common::schema::check;
+
+/// As in a container: the first agent makes the id that counts instead.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn on_a_machine_without_an_id_an_agent_is_known_to_its_own_commands() {
+    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let (program, agent) = (grove.path("on-such-a-machine"), agent_binary().display().to_string());
+    let text = format!(
+        "#!/bin/sh\n[ -e /etc/machine-id ] || exec {agent} \"$@\"\n\
+         exec unshare --mount sh -c 'mount --bind /dev/null /etc/machine-id && exec {agent} \"$@\"' sh \"$@\"\n"
+    );
+    programs::script(&program, &text);
+    grove.start_with(&program);
+    grove.until_pass();
+    until("its own command finds it, and it is well", || {
+        bounded::output(&mut grove.command_of(&program, &["status"])).status.success().then_some(())
+    });
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn install_fails_with_a_clear_error_without_systemd() {
+    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let program = grove.path("without-systemd");
+    // systemd is detected by a directory in /run.
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs tmpfs /run && exec {} \"$@\"' sh \"$@\"\n",
+        agent_binary().display()
+    );
+    programs::script(&program, &script);
+
+    let output = bounded::output(&mut grove.command_of(&program, &["install"]));
+
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("systemd"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn systemd_rates_the_exposure_of_the_agents_unit_as_low() {
+    /// On the scale of `systemd-analyze security`, from 0 (fully sandboxed) to 10.
+    const MAX_EXPOSURE: f32 = 3.0;
+    let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/forest-agent.service");
+    let mut analyze = Command::new("systemd-analyze");
+    analyze.args(["security", "--offline=true", "--no-pager"]).arg(unit.canonicalize().unwrap());
+
+    let output = bounded::output(&mut analyze);
+
+    assert!(output.status.success(), "systemd 250 or newer is required: {output:?}");
+    let text = String::from_utf8_lossy(&output.stdout);
+    let verdict = text.lines().find(|line| line.contains("Overall exposure level")).unwrap();
+    let level = verdict.split(": ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    assert!(level.parse::<f32>().unwrap() <= MAX_EXPOSURE, "{text}");
+}

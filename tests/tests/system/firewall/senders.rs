@@ -1,0 +1,94 @@
+//! Nodes that send from another address than the one they are known by: the kernel chooses, and the peers let them in.
+
+use std::fs;
+use std::net::Ipv6Addr;
+
+use forest_tests::lab::Reach;
+use forest_tests::wait::until_value;
+use serde_json::Value;
+
+use super::{Scene, until_peer};
+
+impl Scene {
+    /// The entry of host `n`'s node.
+    fn entry(&self, n: usize) -> Value {
+        let registry: Value = serde_json::from_slice(&fs::read(self.registry()).unwrap()).unwrap();
+        let id = format!("grove-node-{n}");
+        let entries = registry["nodes"]["grove"].as_array().unwrap();
+        entries.iter().find(|entry| entry["id"] == *id).unwrap().clone()
+    }
+
+    /// Gives host `n` an address more, from which it sends from now on; that address.
+    fn float(&self, n: usize, last: u16) -> String {
+        let mut segments = self.lab.address(n).segments();
+        segments[7] = last;
+        self.lab.address_more(n, segments.into(), 64).unwrap();
+        let (to, floating) = (self.lab.address(n % 2 + 1).to_string(), Ipv6Addr::from(segments).to_string());
+        let way = self.lab.run(n, &["ip", "-6", "route", "get", &to]).unwrap();
+        assert!(way.contains(&format!("src {floating} ")), "the newest is taken: {way}");
+        floating
+    }
+
+    /// What host `n` sends by TCP comes to the other from an address that is on neither; that address.
+    fn translate(&self, n: usize) -> String {
+        let mut segments = self.lab.address(n).segments();
+        segments[7] += 0x70;
+        let changed = Ipv6Addr::from(segments).to_string();
+        let port = self.lab.run(n, &["cat", "/sys/class/net/eth0/address"]).unwrap();
+        let there = ["ip", "-6", "neighbour", "replace", &changed, "lladdr", port.trim(), "dev", "eth0"];
+        self.lab.run(n % 2 + 1, &there).unwrap();
+        let rules = format!(
+            "add table ip6 way; add chain ip6 way out {{ type nat hook postrouting priority 100; }}; \
+             add rule ip6 way out oifname eth0 meta l4proto tcp snat to {changed}"
+        );
+        self.lab.run(n, &["nft", &rules]).unwrap();
+        changed
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn nodes_that_send_from_floating_addresses_are_let_in_and_do_not_move() {
+    let scene = Scene::new(3);
+    let floating = [scene.float(1, 0x99), scene.float(2, 0x98)];
+    let nodes = [1, 2].map(|n| scene.node(n).auto().start());
+    for node in &nodes {
+        until_peer(node);
+        node.until_pass();
+    }
+    for (n, floating) in [1, 2].into_iter().zip(floating) {
+        let (entry, own) = (scene.entry(n), scene.lab.address(n).to_string());
+        assert_eq!(entry["ip"], own);
+        assert_eq!(entry["metadata"]["addresses"], format!("{own},{floating}"));
+    }
+    assert_eq!(scene.reach(3, 6222), Reach::Dropped, "nobody else is let in by that");
+
+    // One more comes while they run.
+    let newest = scene.float(2, 0x97);
+    let listed =
+        |entry: &Value| entry["metadata"]["addresses"].as_str().is_some_and(|all| all.contains(&newest));
+    let entry = until_value("the entry tells it", || scene.entry(2), listed);
+    assert_eq!(entry["ip"], scene.lab.address(2).to_string());
+    scene.until_open(2, 6222);
+    assert_eq!(nodes[1].until_pass()["address"], scene.lab.address(2).to_string());
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn an_address_that_is_changed_on_the_way_is_named_and_not_the_peer() {
+    let scene = Scene::new(2);
+    // Either way, for one route is enough for both.
+    let changed = [1, 2].map(|n| scene.translate(n));
+    let nodes = [1, 2].map(|n| scene.node(n).auto().start());
+    for (n, node) in nodes.iter().enumerate() {
+        let check = node.until_reason("peers:reachable", "peer_sees_other_address");
+        let (peer, changed) = (2 - n, &changed[n]);
+        let told =
+            format!("this node comes to grove-node-{peer} from {changed}, which its entry does not name");
+        assert!(check["output"].as_str().unwrap().starts_with(&told), "{check:#}");
+    }
+    for n in [1, 2] {
+        scene.lab.run(n, &["nft", "delete table ip6 way"]).unwrap();
+    }
+    nodes.iter().for_each(until_peer);
+}

@@ -1,0 +1,38 @@
+//! Tests that need root or system packages: namespaces, mounts, nftables, Apache and sshd. `make test-system` runs them.
+
+// This attribute lets helper functions use `unwrap`, as clippy allows in tests.
+#![cfg(test)]
+
+mod addresses;
+mod bare_machine;
+mod cluster;
+mod firewall;
+mod hang;
+mod hangfs;
+mod hetzner_cloud;
+mod network;
+mod nimsforest;
+mod privilege;
+mod share;
+mod ssh_forest;
+mod uninstall;
+mod volume;
+mod webdav;
+
+#[path = "../common/mod.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod common;
+#[path = "../common/webdav/mod.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod webdav_common;
+
+// The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.
+#[path = "../../../core/tests/it/bench.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod bench;
+#[path = "../../../core/tests/it/every_call.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod every_call;
+#[path = "../../../core/tests/it/faulty.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod faulty;

@@ -1,0 +1,162 @@
+//! Forests whose engines are NimsForest, played by the stand-in: how they grow.
+
+use std::fs;
+use std::path::Path;
+
+use async_nats::jetstream::stream::Config;
+use forest_tests::client::{Client, make, put};
+use forest_tests::nimsforest::Forest;
+use forest_tests::node::Node;
+use forest_tests::wait::{until, until_value};
+use forest_tests::{process, programs};
+use rustix::process::Signal;
+use serde_json::Value;
+
+fn engine_pids(forest: &Forest) -> Vec<u32> {
+    forest.nodes.iter().map(Node::engine_pid).collect()
+}
+
+/// The process of the first node whose command line holds `part`.
+fn process_of(forest: &Forest, part: &str) -> Option<u32> {
+    let found = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
+    found.map(|(pid, _)| pid)
+}
+
+/// What is recorded of the founding.
+fn founding(forest: &Forest) -> Value {
+    let path = forest.path("share/secrets/grove.json");
+    fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
+}
+
+/// Lines in the first engine's log of routes that came.
+fn routes_made(forest: &Forest) -> usize {
+    let log = fs::read_to_string(forest.nodes[0].path("state/log/engine.log")).unwrap();
+    log.matches("Route connection created").count()
+}
+
+#[track_caller]
+fn stop(mut forest: Forest) {
+    for node in &mut forest.nodes {
+        assert_eq!(node.health()["engine"]["restarts"], 0);
+        assert_eq!(node.stop(), Some(0));
+        assert_eq!(node.processes(), []);
+        assert!(!node.log().contains("action=Kill"), "{}", node.log());
+    }
+}
+
+/// Makes a stream of two replicas with a message in it.
+fn stream(client: &Client, name: &str) {
+    client.run(async |jetstream| {
+        let subjects = vec![format!("{name}.>")];
+        let config = Config { name: name.to_owned(), subjects, num_replicas: 2, ..Config::default() };
+        make(&jetstream, config).await;
+        put(&jetstream, &format!("{name}.1"), "kept").await;
+    });
+}
+
+/// Who has a replica of the stream, the leader first, and how many messages it has.
+fn replicas(client: &Client, name: &str) -> Option<(Vec<String>, u64)> {
+    client.run(async |jetstream| {
+        let mut stream = jetstream.get_stream(name).await.ok()?;
+        let info = stream.info().await.ok()?;
+        let cluster = info.cluster.as_ref()?;
+        let others = cluster.replicas.iter().map(|peer| peer.name.clone());
+        Some((cluster.leader.iter().cloned().chain(others).collect(), info.state.messages))
+    })
+}
+
+fn off_the_witness(client: &Client, name: &str, count: usize) {
+    until_value(
+        "only real nodes have the stream",
+        || replicas(client, name),
+        |found| {
+            found.as_ref().is_some_and(|(who, messages)| {
+                who.len() == count && who.iter().all(|name| !name.starts_with("w-")) && *messages == 1
+            })
+        },
+    );
+}
+
+/// One node tells of all of them.
+fn tells_of_all(forest: &Forest, n: usize) {
+    let whole =
+        until_value("one tells of all", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
+    crate::common::schema::check("forest", &whole);
+    assert_eq!(whole["silent"].as_array().map(Vec::len), Some(0), "{whole:#}");
+    assert_eq!(whole["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{whole:#}");
+}
+
+/// A nats-server that is no witness any more once `broken` is there.
+fn breakable(forest: &mut Forest, broken: &Path) {
+    let server = forest.path("server");
+    let text = format!(
+        "#!/bin/sh\ncase \"$*\" in -c*witness.conf) [ ! -e {} ] || exit 1;; esac\nexec {} \"$@\"\n",
+        broken.display(),
+        forest.server.display()
+    );
+    programs::script(&server, &text);
+    forest.server = server;
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn nodes_join_a_lone_one_and_nothing_restarts() {
+    // Of the application only one can live, and here each node has a whole NimsForest.
+    let mut forest = Forest::with(3, &[("STAND_IN_FAULT", "server_only")]);
+    let broken = forest.path("broken");
+    breakable(&mut forest, &broken);
+    forest.plant();
+    // Clustered from its start: itself and the witness.
+    forest.until_well(2);
+    let (engines, witness) = (engine_pids(&forest), process_of(&forest, "witness.conf"));
+    let client = forest.client(1);
+    // NimsForest's server places the second replica on the witness; there is nowhere else to go yet.
+    stream(&client, "LONE");
+    off_the_witness(&client, "LONE", 1);
+    let events = until_value(
+        "it was told",
+        || forest.ask(1, 8223, "/events").to_string(),
+        |events| events.contains("stream_on_witness"),
+    );
+    assert!(events.contains("LONE"), "{events}");
+
+    forest.plant();
+    forest.until_well(3);
+    assert_eq!(engine_pids(&forest)[..1], engines[..], "the founder's engine was not started again");
+    assert_eq!(process_of(&forest, "witness.conf"), witness, "nor was the witness");
+    // Sooner or later one comes to lie there, though there is another node.
+    let on_witness = |name: &str| {
+        stream(&client, name);
+        replicas(&client, name).is_some_and(|(who, _)| who.iter().any(|name| name.starts_with("w-")))
+    };
+    let names: Vec<_> = (0..20).map(|n| format!("PAIR{n}")).collect();
+    let placed = names.iter().find(|name| on_witness(name)).expect("one of twenty is placed on the witness");
+    off_the_witness(&client, placed, 2);
+    forest.until_well(3);
+    tells_of_all(&forest, 1);
+    tells_of_all(&forest, 2);
+    // Who looks after its peers leaves no lines in their logs while all is well.
+    let routes = routes_made(&forest);
+    let looked = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
+    let before = looked(&forest.nodes[1]);
+    until("some looks have passed", || (looked(&forest.nodes[1]) >= before + 3).then_some(()));
+    assert_eq!(routes_made(&forest), routes);
+
+    // A witness that does not run cannot carry the order that takes it out of the group: a companion does.
+    let engines = engine_pids(&forest);
+    fs::write(&broken, "").unwrap();
+    process::signal(process_of(&forest, "witness.conf").unwrap(), Signal::KILL);
+    forest.plant();
+    until_value("nobody keeps a witness", || founding(&forest), |record| record["witness"].is_null());
+    forest.until_well(3);
+    assert_eq!(engine_pids(&forest)[..2], engines[..]);
+    let log = forest.nodes[0].log();
+    assert!(log.contains("by a companion"), "{log}");
+    until("the companion has left", || process_of(&forest, "companion.conf").is_none().then_some(()));
+    assert_eq!(process_of(&forest, "witness.conf"), None);
+    let size = || forest.ask(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
+    until_value("the first server knows of three", size, |size| *size == 3);
+    let messages = || replicas(&client, "LONE").map(|(_, messages)| messages);
+    until_value("the message is there", messages, |messages| *messages == Some(1));
+    stop(forest);
+}

@@ -1,0 +1,137 @@
+//! Three nodes, of which one runs NimsForest: its process, its host or its cable is taken away.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use forest_agent::testing::nimsforest::claim::ledger::STREAM;
+use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
+use forest_tests::client::put;
+use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::process;
+use forest_tests::wait::{until, until_value};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::failover::{HOSTS, active, power_off, three, until_whole, until_written_down, works};
+use crate::common::schema;
+
+/// A claim that nobody could renew for so long goes to another node.
+const UNRENEWED: Duration = Duration::from_secs(15);
+
+#[track_caller]
+fn until_stands_by(forest: &Forest, n: usize) {
+    until_value("it stands by", || forest.nodes[n - 1].health(), |health| health["role"] == "standby");
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
+    let (mut forest, first) = three();
+    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
+    let feed = Feed::start(&forest.lab, others[0]);
+    until("some were sent", || (feed.count() > 50).then_some(()));
+
+    // Its process alone: it comes back where it was.
+    let pid = forest.nodes[first - 1].engine_pid();
+    let begun = Instant::now();
+    process::signal(pid, Signal::KILL);
+    until("it is another", || (forest.nodes[first - 1].engine_pid() != pid).then_some(()));
+    let (now, took) = (active(&forest, &HOSTS), begun.elapsed());
+    eprintln!("back on host {now} after {took:?}");
+    assert!(now == first || took >= UNRENEWED, "it went from host {first} to {now} within {took:?}");
+    let first = now;
+    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
+    until_whole(&forest, first);
+
+    let begun = Instant::now();
+    power_off(&mut forest, first);
+    let second = active(&forest, &others);
+    eprintln!("taken over after {:?}", begun.elapsed());
+
+    forest.lab.connect(first).unwrap();
+    forest.nodes[first - 1].start();
+    until_whole(&forest, second);
+    until_stands_by(&forest, first);
+    // It founded the forest; an agent that has just begun there leaves NimsForest to the other.
+    let begins = || forest.nodes[first - 1].log().matches("took over from the agent before").count();
+    let before = begins();
+    forest.nodes[first - 1].signal(Signal::HUP);
+    until("a new agent runs", || (begins() > before).then_some(()));
+    until_stands_by(&forest, first);
+    assert_eq!(active(&forest, &HOSTS), second);
+    forest.nothing_is_lost(second, &feed.stop());
+}
+
+/// Its cable is put back after another has taken over, or before.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn one_that_is_cut_off_ends_before_another_begins() {
+    let (forest, mut first) = three();
+    for heals_late in [true, false] {
+        let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
+        let feed = Feed::start(&forest.lab, others[0]);
+        until("some were sent", || (feed.count() > 50).then_some(()));
+        let (pid, begun) = (forest.nodes[first - 1].engine_pid(), Instant::now());
+        forest.lab.cut(first).unwrap();
+        if heals_late {
+            active(&forest, &others);
+            eprintln!("taken over after {:?}", begun.elapsed());
+        }
+        until("it has ended its NimsForest", || (!process::runs(pid)).then_some(()));
+        forest.lab.connect(first).unwrap();
+        let now = active(&forest, &HOSTS);
+        eprintln!("cut off, late: {heals_late}; works again after {:?}", begun.elapsed());
+        until_whole(&forest, now);
+        HOSTS.into_iter().filter(|n| *n != now).for_each(|n| until_stands_by(&forest, n));
+        assert_eq!(active(&forest, &HOSTS), now);
+        forest.nothing_is_lost(now, &feed.stop());
+        first = now;
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_person_moves_it_and_restarts_it_and_nothing_is_lost() {
+    let (forest, first) = three();
+    let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
+    let feed = Feed::start(&forest.lab, others[1]);
+    until("some were sent", || (feed.count() > 50).then_some(()));
+    let run = |n: usize, args: &[&str]| {
+        let output = forest.nodes[n - 1].run(args);
+        let told: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        (output.status.success(), told, String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for to in [others[0], first] {
+        let lives = forest.operational();
+        let (done, told, said) = run(to, &["promote", "--json"]);
+        assert!(done, "{told} {said}");
+        schema::check("promote", &told);
+        assert!(forest.operational() > lives, "the command waits for it");
+        assert_eq!(active(&forest, &HOSTS), to);
+        eprintln!("moved within {} s", told["seconds"]);
+        until_whole(&forest, to);
+    }
+    let (done, told, _) = run(first, &["promote", "--json"]);
+    assert!(done && told["seconds"].is_null(), "it is there already: {told}");
+
+    // Where no other can take it in time it is started again here.
+    let moved = (0..3).find_map(|_| {
+        until_whole(&forest, first);
+        let pid = forest.nodes[first - 1].engine_pid();
+        let (done, _, said) = run(first, &["restart"]);
+        assert!(done && forest.nodes[first - 1].engine_pid() != pid, "{said}");
+        Some(active(&forest, &HOSTS)).filter(|now| *now != first)
+    });
+    let now = moved.expect("it goes to another first");
+    // Somebody wished for it and was killed: it does not come, now or later.
+    let wished = forest.client(now);
+    wished.run(async |jetstream| put(&jetstream, &format!("{STREAM}.wish"), "grove-node-9").await);
+    until("the wish is taken back", || {
+        wished.run(async |jetstream| {
+            let stream = jetstream.get_stream_no_info(STREAM).await.ok()?;
+            let last = stream.get_last_raw_message_by_subject(&format!("{STREAM}.wish")).await.ok()?;
+            last.payload.is_empty().then_some(())
+        })
+    });
+    forest.nothing_is_lost(now, &feed.stop());
+}

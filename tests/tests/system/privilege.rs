@@ -1,0 +1,88 @@
+//! The servers run as a user of their own, who is given what an earlier life of theirs, as root, left.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+use forest_tests::client::Client;
+use forest_tests::node::node;
+use forest_tests::wait::until_value;
+use forest_tests::{nats, process, programs};
+use rustix::process::Signal;
+
+use crate::common::streams::{MESSAGES, compressed, messages};
+
+/// Whoever that is, every machine has him.
+const NOBODY: u32 = 65534;
+
+/// User and effective capabilities of a process.
+fn rights(pid: u32) -> Option<(u32, u64)> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).unwrap().trim();
+    let uid = field("Uid:").split_whitespace().nth(1).unwrap().parse().unwrap();
+    Some((uid, u64::from_str_radix(field("CapEff:"), 16).unwrap()))
+}
+
+fn all_of(dir: &Path, uid: u32) {
+    assert_eq!(fs::symlink_metadata(dir).unwrap().uid(), uid, "{}", dir.display());
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        all_of(&entry.unwrap().path(), uid);
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn an_engine_of_root_goes_on_and_the_next_one_is_the_users_with_its_whole_store() {
+    let mut grove = node("grove-node-1", "/nowhere".as_ref()).prepare();
+    let server = grove.path("nats-server");
+    programs::copy(&nats::server(), &server);
+    let config = grove.path("agent.yaml");
+    let text = fs::read_to_string(&config).unwrap().replace("/nowhere", &server.display().to_string());
+    fs::write(&config, &text).unwrap();
+    grove.start();
+    grove.until_pass();
+    let client = Client::connect(&[grove.client_address()]);
+    compressed(&client, 1);
+    let engine = grove.engine_pid();
+    assert_eq!(rights(engine).unwrap().0, 0);
+
+    grove.signal(Signal::KILL);
+    assert_eq!(grove.ended(), None);
+    fs::write(&config, text.replace("engine:\n", "engine:\n  user: nobody\n")).unwrap();
+    fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o700)).unwrap();
+    grove.start();
+    // The way there is closed: said before anybody ends the engine for one that could not start.
+    let check = grove.until_reason("engine:process", "engine_user");
+    assert!(check["output"].as_str().unwrap().contains("nobody cannot enter"), "{check}");
+    fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o711)).unwrap();
+    grove.until_pass();
+    assert_eq!(grove.engine_pid(), engine, "it is not restarted for that");
+    grove.until_succeeds(&["restart"]);
+
+    assert_ne!(grove.engine_pid(), engine);
+    assert_eq!(messages(&client), MESSAGES);
+    let servers = || -> Vec<_> {
+        let servers = grove.processes().into_iter().filter(|(_, line)| line.contains("nats-server -c"));
+        servers.filter_map(|(pid, _)| rights(pid)).collect()
+    };
+    until_value("engine and witness are the user's", servers, |servers| *servers == [(NOBODY, 0); 2]);
+    all_of(&grove.path("jetstream/jetstream"), NOBODY);
+    let config = fs::metadata(grove.path("run/nats-server.conf")).unwrap();
+    assert_eq!((config.uid(), config.mode() & 0o777), (0, 0o640), "read by its group alone");
+    assert_eq!(grove.stop(), Some(0));
+    assert!(!process::runs(engine));
+    assert_eq!(grove.processes(), []);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_user_that_is_not_there_is_named_and_the_agent_stays() {
+    let grove = node("grove-node-1", &nats::server()).prepare();
+    let config = grove.path("agent.yaml");
+    let text = fs::read_to_string(&config).unwrap().replace("engine:\n", "engine:\n  user: nobody-here\n");
+    fs::write(&config, text).unwrap();
+    let mut grove = grove;
+    grove.start();
+    let check = grove.until_reason("engine:process", "engine_user");
+    assert!(check["output"].as_str().unwrap().contains("nobody-here"), "{check}");
+}

@@ -1,0 +1,75 @@
+//! A store on a volume of its own, which is not always there.
+
+use std::fs;
+
+use async_nats::jetstream::stream::Config;
+use forest_tests::client::{Client, put};
+use forest_tests::node::{Node, node};
+use forest_tests::volume::Volume;
+use forest_tests::wait::until;
+use forest_tests::{nats, process};
+use rustix::process::Signal;
+
+use crate::common::streams::{furnish, message_count};
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn nothing_is_started_below_the_mountpoint_of_an_absent_volume() {
+    let server = nats::server();
+    let mut grove = node("grove-node-1", &server).prepare();
+    let data = grove.path("jetstream");
+    let volume = Volume::new(&data).unwrap();
+    grove.start();
+    grove.until_pass();
+    furnish(&grove, "ORDERS");
+    assert_eq!(grove.stop(), Some(0));
+
+    volume.unmount().unwrap();
+    grove.start();
+    let check = grove.until_reason("engine:process", "store_missing");
+    let output = check["output"].as_str().unwrap();
+    assert!(output.contains(&data.display().to_string()) && output.contains("mounted"), "{output}");
+    let outlook = String::from_utf8(grove.run(&["check", "--json"]).stdout).unwrap();
+    assert!(outlook.contains("store_missing"), "{outlook}");
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "nothing was begun there");
+    volume.mount().unwrap();
+    grove.until_pass();
+    assert_eq!(message_count(&grove, "ORDERS"), 1);
+
+    // It goes away below a server that runs, which then ends: no other is started in its place.
+    let engine = grove.engine_pid();
+    volume.unmount().unwrap();
+    process::signal(engine, Signal::KILL);
+    grove.until_reason("engine:process", "store_missing");
+    until("it has ended", || (!process::runs(engine)).then_some(()));
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
+    volume.mount().unwrap();
+    grove.until_pass();
+    assert_eq!(message_count(&grove, "ORDERS"), 1);
+    assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_store_of_agents_of_before_is_adopted_and_missed() {
+    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let volume = Volume::new(&grove.path("jetstream")).unwrap();
+    let files = ["jetstream/forest-store.json", "state/store.json"].map(|name| grove.path(name));
+    grove.start();
+    // Later than it passes: it founds beside its witness. Only members are known to have had a store.
+    let cluster = grove.path("state/cluster.json");
+    let member = || fs::read_to_string(&cluster).is_ok_and(|text| text.contains("\"member\""));
+    until("the founder is a member", || member().then_some(()));
+    // They know nothing of these, beside a server that runs too.
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
+    until("the store is marked", || files.iter().all(|file| file.exists()).then_some(()));
+    assert_eq!(grove.stop(), Some(0));
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
+    volume.unmount().unwrap();
+    grove.start();
+    grove.until_reason("engine:process", "store_missing");
+    volume.mount().unwrap();
+    grove.until_pass();
+    assert!(files.iter().all(|file| file.exists()));
+    assert_eq!(grove.stop(), Some(0));
+}

@@ -1,0 +1,12 @@
+//! Concurrent updates through WebDAV and through the file system.
+
+use forest_tests::apache::Setup;
+
+use crate::webdav_common::contention::contend;
+
+/// What excludes is the lease, not what the server makes of conditions.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {
+    contend(Setup { ignores_conditions: true, ..Setup::default() }, WRITERS / 2, UPDATES / 4);
+}

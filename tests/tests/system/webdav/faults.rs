@@ -1,0 +1,164 @@
+//! Faults at every request of an update.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+
+use forest_core::reason::Reason;
+use forest_core::registry::{Clock as _, Kind, Limits};
+use forest_core::testing::VirtualClock;
+use forest_tests::apache::{Apache, Setup};
+use jiff::Timestamp;
+use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
+
+use crate::bench::{Bench, elsewhere, mark, marked};
+use crate::every_call::{Start, every_call};
+use crate::webdav_common::dav::Dav;
+
+/// HTTP that falls asleep before one request, for as long as `meanwhile` takes.
+struct Sleepy {
+    inner: Box<dyn Http>,
+    at: usize,
+    calls: AtomicUsize,
+    meanwhile: Box<dyn Fn() + Send + Sync>,
+}
+
+impl Sleepy {
+    fn new(inner: impl Http + 'static, at: usize, meanwhile: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { inner: Box::new(inner), at, calls: AtomicUsize::new(0), meanwhile: Box::new(meanwhile) }
+    }
+}
+
+impl Http for Sleepy {
+    fn send(&self, request: Request) -> Result<Answer, HttpError> {
+        if self.calls.fetch_add(1, Ordering::SeqCst) == self.at {
+            (self.meanwhile)();
+        }
+        self.inner.send(request)
+    }
+}
+
+/// A laptop that is put to sleep in the middle of an update, before any of its requests, and goes on a while
+/// after its lease was taken away and another's update done, undoes nothing, and its own update is there.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_writer_that_slept_undoes_nothing() {
+    let apache = Apache::start(Setup::default());
+    let client = Arc::new(apache.client());
+    let mut at = 0;
+    while slept(&apache, &client, at) {
+        at += 1;
+    }
+    assert!((15..100).contains(&at), "{at} requests");
+}
+
+/// Asleep before request `at`; `false`: there is none.
+fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
+    let bench = Arc::new(Dav::new(apache, client));
+    let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), Limits::default());
+    // It sleeps, and the other waits, for longer than an update may take as a rule.
+    let limits = Limits { give_up: limits.stale * 10, ..limits };
+    mark(&*bench.door(), &*clock, &elsewhere("first"), &limits, "first").unwrap();
+    // As after a while without updates; the times of the two updates below differ, as those of a minute apart do.
+    let file = std::fs::File::open(bench.dir().join("registry.json")).unwrap();
+    file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
+
+    let (fs, virtual_clock, other_limits) = (bench.dir(), Arc::clone(&clock), limits.clone());
+    let meanwhile = move || {
+        virtual_clock.advance(other_limits.stale);
+        let door = forest_core::registry::FsDoor::open(&fs, None).unwrap();
+        mark(&door, &*virtual_clock, &elsewhere("other"), &other_limits, "other").unwrap();
+    };
+    let http = Arc::new(Sleepy::new(Arc::clone(client), at, meanwhile));
+    mark(&*bench.over(Arc::clone(&http)), &*clock, &elsewhere("sleepy"), &limits, "second")
+        .unwrap_or_else(|err| panic!("asleep before request {at}: {err}"));
+    let struck = http.calls.load(Ordering::SeqCst) > at;
+    for name in ["first", "second"].into_iter().chain(struck.then_some("other")) {
+        assert!(marked(&bench.registry(), name), "asleep before request {at}: {name} is lost");
+    }
+    struck
+}
+
+/// A directory is seen empty, and filled before it is moved away: it is put back. Where a third one has taken its
+/// place by then, that one stays, and nothing else.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_directory_that_is_filled_while_it_is_removed_is_put_back() {
+    let apache = Apache::start(Setup::default());
+    let client = Arc::new(apache.client());
+    let fill = |bench: &Dav<'_>, name: &'static str| {
+        let dir = bench.dir().join("lease");
+        move || {
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::write(dir.join(name), "").unwrap();
+        }
+    };
+    // Its requests: look, move, look, move back.
+    let names = |third: bool| {
+        let bench = Dav::new(&apache, &client);
+        std::fs::create_dir(bench.dir().join("lease")).unwrap();
+        let http = Sleepy::new(Arc::clone(&client), 1, fill(&bench, "second"));
+        let http = Sleepy::new(http, if third { 3 } else { usize::MAX }, fill(&bench, "third"));
+        let door = bench.over(http);
+        assert_eq!(door.rmdir("lease").unwrap_err().kind, Kind::NotEmpty);
+        assert_eq!(door.list("").unwrap(), ["lease"]);
+        door.list("lease").unwrap()
+    };
+    assert_eq!(names(false), ["second"]);
+    assert_eq!(names(true), ["third"]);
+}
+
+/// HTTP by a server with manners of its own.
+struct Odd<F>(Arc<Client>, F);
+
+impl<F: Fn(&Client, Request) -> Result<Answer, HttpError> + Send + Sync> Http for Odd<F> {
+    fn send(&self, request: Request) -> Result<Answer, HttpError> {
+        (self.1)(&self.0, request)
+    }
+}
+
+/// Some servers say "done" to a MOVE that they did not do, or did in another place. Here another takes the lease right
+/// before: his is waited for, and of the one that was not had nothing stays.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_lease_is_not_had_because_the_server_says_so() {
+    let apache = Apache::start(Setup::default());
+    let client = Arc::new(apache.client());
+    let bench = Dav::new(&apache, &client);
+    let (standing, others) = (bench.dir().join(".registry.lease"), AtomicUsize::new(0));
+    let door = bench.over(Odd(Arc::clone(&client), move |client: &Client, request: Request| {
+        let to = request.headers.iter().find(|(name, _)| *name == "Destination");
+        let takes = to.is_some_and(|(_, to)| to.trim_end_matches('/').ends_with("/.registry.lease"));
+        if takes && others.fetch_add(1, Ordering::SeqCst) == 0 {
+            std::fs::create_dir(&standing).unwrap();
+            std::fs::write(standing.join("0".repeat(32)), "").unwrap();
+        }
+        let answer = client.send(request)?;
+        Ok(Answer { status: if takes { 201 } else { answer.status }, ..answer })
+    }));
+    let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
+    let begun = clock.boottime();
+    mark(&*door, &clock, &elsewhere("laptop"), &limits, "laptop").unwrap();
+    assert!(clock.boottime() - begun >= limits.stale, "it did not wait for the one who has the lease");
+    assert_eq!(bench.leftovers(), [""; 0]);
+}
+
+/// As nginx does with an empty PUT that does not say its length.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_server_that_refuses_the_same_for_ever_is_refused() {
+    let apache = Apache::start(Setup::default());
+    let client = Arc::new(apache.client());
+    let bench = Dav::new(&apache, &client);
+    let door =
+        bench.over(Odd(Arc::clone(&client), |client: &Client, request: Request| match request.method {
+            "PUT" => Ok(Answer { status: 500, ..Answer::default() }),
+            _ => client.send(request),
+        }));
+    let clock = VirtualClock::new(Timestamp::now());
+    let begun = clock.boottime();
+    let err = mark(&*door, &clock, &elsewhere("laptop"), &Limits::default(), "laptop").unwrap_err();
+    assert_eq!(err.reason(), Some(Reason::RegistryServerUnfit), "{err}");
+    assert!(clock.boottime() - begun < Duration::from_secs(20));
+    assert_eq!(bench.leftovers(), [""; 0]);
+}

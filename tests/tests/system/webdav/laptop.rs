@@ -1,0 +1,89 @@
+//! morpheus as a program, at the registry of a server.
+
+use std::process::Command;
+
+use forest_core::registry::{Door as _, SystemClock, UpdateOptions};
+use forest_core::registry::{FsDoor, Limits, Owner, Registry, edit_forest, update};
+use forest_tests::apache::{Apache, PASSWORD, Setup, USER};
+use forest_tests::bounded;
+use forest_tests::nats;
+use forest_tests::node::{built, node};
+use forest_tests::wait::until_value;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::webdav_common::laptop::Laptop;
+
+/// What a node of earlier tools, or a plant, has written.
+fn record(apache: &Apache) {
+    let door = FsDoor::open(&apache.root(), None).unwrap();
+    let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+    update(
+        &door,
+        &SystemClock,
+        &Owner::current("test"),
+        &Limits::default(),
+        &options,
+        |registry: &Registry| {
+            let edit = |record: &mut serde_json::Map<String, Value>| {
+                record.insert("provider".to_owned(), "hetzner".into());
+                record.insert("size".to_owned(), "small".into());
+            };
+            Ok::<_, std::convert::Infallible>(edit_forest(
+                registry,
+                &"grove".parse().unwrap(),
+                Timestamp::now(),
+                edit,
+            ))
+        },
+    )
+    .unwrap();
+    assert_eq!(door.list("").unwrap().len(), 2);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn forests_are_listed_over_tls_and_refusals_have_reasons() {
+    let apache = Apache::start(Setup { tls: true, ..Setup::default() });
+    let mut laptop = Laptop::new(&apache, "registry.json");
+    assert_eq!(laptop.refused(PASSWORD), "registry_unreachable", "an unknown certificate");
+    laptop.certificate = Some(apache.certificate());
+    assert_eq!(laptop.refused("wrong"), "registry_wrong_password");
+    assert_eq!(laptop.says(PASSWORD, &["list"]), (Some(0), json!({"forests": []})));
+    record(&apache);
+    let listed = json!({"forests": [{
+        "forest_id": "grove", "provider": "hetzner", "location": null, "size": "small", "status": null,
+        "created_at": null, "nodes": 0, "running": null,
+    }]});
+    let (code, found) = laptop.says(PASSWORD, &["list"]);
+    assert_eq!((code, found.to_string()), (Some(0), listed.to_string()));
+    let mut lost = Laptop::new(&apache, "no/such/directory/registry.json");
+    lost.certificate = Some(apache.certificate());
+    assert_eq!(lost.refused(PASSWORD), "registry_unreadable");
+}
+
+/// A node registers at the file system's door; the laptop finds it at the other.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn a_node_that_registered_itself_is_found_and_asked() {
+    let apache = Apache::start(Setup::default());
+    record(&apache);
+    let mut grove =
+        node("grove-node-1", &nats::server()).registry(apache.root().join("registry.json")).start();
+    grove.until_pass();
+    let laptop = Laptop::new(&apache, "registry.json");
+    // An agent that is silent for some seconds counts as unreachable.
+    let (_, status) = until_value(
+        "the node is found and well",
+        || laptop.says(PASSWORD, &["status", "grove"]),
+        |(code, status)| *code == Some(0) && status["status"] == "pass",
+    );
+    assert_eq!(status["provider"], "hetzner");
+    assert_eq!(status["nodes"][0]["node_id"], "grove-node-1");
+    grove.stop();
+    let (code, status) = laptop.says(PASSWORD, &["status", "grove"]);
+    assert_eq!((code, &status["nodes"][0]["reachable"]), (Some(4), &json!(false)));
+    let (code, unknown) = laptop.says(PASSWORD, &["status", "grov"]);
+    assert_eq!((code, &unknown["error"]["reason"]), (Some(3), &json!("forest_unknown")));
+}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Types what README says under "See it work" and "A forest on your own machine", line by line, and keeps what is shown in
+# Types what README says under "Quick start" and "A forest on your own machine", line by line, and keeps what is shown in
 # ~/transcript.txt. For a machine of its own: tools/fresh.sh makes one. Ends with the first command that fails.
 set -eu
 cd "$(dirname "$0")/.."
@@ -8,8 +8,8 @@ transcript=$HOME/transcript.txt
 
 # What stands there indented, without the words behind it; FILE is a nats-server.
 commands() {
-    awk '/^## / { told = /^## (See it work|A forest on your own machine)$/ }
-        told && /^    / { sub(/^    /, ""); sub(/   .*/, ""); sub(/ FILE$/, " \"$PWD/.tools/nats-server-2.15.1\""); print }' \
+    awk '/^## / { told = /^## (Quick start|A forest on your own machine)$/ }
+        told && /^    / && !/^    make test/ { sub(/^    /, ""); sub(/   .*/, ""); sub(/ FILE$/, " \"$PWD/.tools/nats-server-2.15.1\""); print }' \
         README.md
 }
 

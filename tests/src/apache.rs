@@ -78,7 +78,7 @@ impl Apache {
     }
 
     fn start_at(address: SocketAddr, host: Option<String>, setup: Setup) -> Self {
-        assert!(Path::new(PROGRAM).exists(), "no Apache to test against: run make test-tools");
+        assert!(Path::new(PROGRAM).exists(), "no Apache to test against: run make test-system");
         let dir = tempfile::Builder::new()
             .prefix("apache.")
             .tempdir_in("/dev/shm")

@@ -30,7 +30,7 @@ impl Capture {
             .arg(filter.join(" or "))
             .stderr(Stdio::piped())
             .spawn()
-            .expect("tcpdump starts: make test-tools installs it");
+            .expect("tcpdump starts: make test-system installs it");
         let said = BufReader::new(tcpdump.stderr.take().expect("its stderr"));
         let mut said = said.lines().map_while(Result::ok);
         assert!(said.any(|line| line.contains("listening on")), "tcpdump does not listen");

@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Minimum time that a stream must be unchanged before the next request. A request that overtakes the previous one can
 /// leave the stream without a leader, or on the node that is leaving. A shorter wait has not been tested before 2.15.
 const REST: Duration = Duration::from_secs(3);
-/// The same where all servers are from here on: with 2.15.1 a second was enough in every flow of `make leave`.
+/// The same where all servers are from here on: with 2.15.1 a second was enough in every flow of `make test-full FILTER=cluster::leave`.
 const SWIFT: (Version, Duration) = (Version::new(2, 15, 0), Duration::from_secs(1));
 /// Before the same is asked once more: a leader that steps down every few seconds lets nobody catch up.
 const AGAIN: Duration = Duration::from_secs(15);

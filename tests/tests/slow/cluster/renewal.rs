@@ -70,7 +70,7 @@ fn certificates_of_a_minute_are_renewed_under_load_and_no_route_is_closed() {
 fn faketime() -> PathBuf {
     let places = fs::read_dir("/usr/lib").unwrap().flatten();
     let found = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
-    found.expect("libfaketime: make test-tools installs it")
+    found.expect("libfaketime: make test-system installs it")
 }
 
 /// A node whose agent goes by the clock in the file `clock`.

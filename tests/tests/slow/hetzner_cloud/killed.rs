@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::common::cloud::{all_is_there_once, behind, nothing_is_left, well};
 use crate::common::schema::check as fits;
 
-/// Variable with the number of calls between two of those after which a laptop dies; `make cloud` sets 1.
+/// Variable with the number of calls between two of those after which a laptop dies; set it to 1 to try every call.
 const STRIDE: &str = "FOREST_CLOUD_STRIDE";
 
 fn plant(laptop: &Laptop) -> Command {

@@ -45,7 +45,7 @@ fn its_process_is_killed_again_and_again() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn its_host_dies_again_and_again() {
-    // A second death is left to `make chaos`: now and then it leaves RIVER without a leader (docs/limits.md).
+    // A second death is left to `make test-full FOREST_CHAOS=long`: now and then it leaves RIVER without a leader (docs/limits.md).
     loses_nothing(rounds(1, 30), power_off, |forest, n| {
         forest.lab.connect(n).unwrap();
         forest.nodes[n - 1].start();

@@ -22,7 +22,6 @@ echo >>"$(echo /damaged/*.tar.gz)"
 [ ! -e /home/you/.local ]
 apt-get update -q >/dev/null
 sh /dist/install.sh >/dev/null
-apt-get install -y -q --no-install-recommends nats-server >/dev/null
 typed morpheus --version
 typed morpheus plant local medium --name grove
 typed morpheus status grove

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -62,7 +63,8 @@ pub(crate) fn install(packages: &[&str]) -> anyhow::Result<()> {
 fn apt_get(args: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("apt-get");
     command.arg("-q").args(args).env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
-    let output = command.output().context("failed to run apt-get")?;
+    // In its own process group, Ctrl-C cannot leave packages half configured. A later `dpkg --configure` would start them.
+    let output = command.process_group(0).output().context("failed to run apt-get")?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`apt-get {}` failed:\n{stdout}{stderr}", args.join(" "));

@@ -79,7 +79,7 @@ for suite in "$@"; do
             rm -rf "$root/forest"
             cp -r dist tools/installed.sh "$root/"
             # The nats-server packages of bookworm and trixie are too old.
-            cp "$(cargo xtask tools | head -n 1)" "$root/usr/sbin/nats-server"
+            cp "$(cargo xtask tools | sed -n 1p)" "$root/usr/sbin/nats-server"
             inside "$root" env PATH=/usr/sbin:/usr/bin:/sbin:/bin sh /installed.sh
             cp "$root/transcript.txt" "docs/transcripts/installed-$suite.txt"
             ;;

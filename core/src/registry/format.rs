@@ -7,35 +7,58 @@
 //! A document in another format is not corrupt. It must never be quarantined, restored from a copy or updated, so it is
 //! reported as a failed read before it is parsed.
 
-use serde::Deserialize;
+use std::fmt;
+
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
 
 use super::door::{Door, DoorError, Kind, Op};
 
 /// The only format that this build reads and writes.
 const SUPPORTED_VERSION: u64 = 1;
 
-#[derive(Deserialize)]
-struct Header {
-    format_version: u64,
+/// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
+///
+/// A derived `Deserialize` would fail on a repeated key, and the document would then pass as invalid JSON.
+struct UnsupportedVersionFinder;
+
+impl<'de> Visitor<'de> for UnsupportedVersionFinder {
+    type Value = Option<Value>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut root: A) -> Result<Self::Value, A::Error> {
+        let mut unsupported = None;
+        while let Some(key) = root.next_key::<String>()? {
+            if key == "format_version" {
+                let version: Value = root.next_value()?;
+                if version != SUPPORTED_VERSION {
+                    unsupported = Some(version);
+                }
+            } else {
+                root.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(unsupported)
+    }
 }
 
 /// Checks the format that `bytes`, the content of the file `path`, declare.
 ///
 /// # Errors
-/// [`Kind::UnknownFormat`] for another version. Invalid JSON passes, and is left to the document's own parser.
+/// [`Kind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes, and is left to
+/// the document's own parser.
 pub(super) fn check(door: &dyn Door, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
-    // serde would also read the array `[2]` as a `Header`.
-    let is_object = bytes.trim_ascii_start().starts_with(b"{");
-    match serde_json::from_slice(bytes) {
-        Ok(Header { format_version }) if is_object && format_version != SUPPORTED_VERSION => Err(DoorError {
-            op: Op::Read,
-            path: door.shown(path),
-            kind: Kind::UnknownFormat,
-            source: format!(
-                "it has format {format_version}, but this build reads only format {SUPPORTED_VERSION}"
-            )
-            .into(),
-        }),
-        _ => Ok(()),
-    }
+    let mut parser = serde_json::Deserializer::from_slice(bytes);
+    let (Ok(Some(version)), Ok(())) = (parser.deserialize_map(UnsupportedVersionFinder), parser.end()) else {
+        return Ok(());
+    };
+    // Any node can write the value, so the message limits its length.
+    let version = version.to_string();
+    let message =
+        format!("it has format {version:.40}, but this build reads only format {SUPPORTED_VERSION}");
+    Err(DoorError { op: Op::Read, path: door.shown(path), kind: Kind::UnknownFormat, source: message.into() })
 }

@@ -120,6 +120,13 @@ fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
     let cases = [
         (valid_in_format_1, WHOLE.as_bytes()),
         (invalid_in_format_1, WHOLE.as_bytes()),
+        (br#"{"format_version": "2", "nodes": {}}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": "1", "nodes": {}}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": 2.1, "nodes": 7}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": -1, "nodes": {}}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": null, "nodes": {}}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": {"major": 2}, "nodes": {}}"#, WHOLE.as_bytes()),
+        (br#"{"format_version": 2, "format_version": 1, "nodes": {}}"#, WHOLE.as_bytes()),
         // The document is damaged, and only its last good copy declares the format.
         (&b"{"[..], invalid_in_format_1),
     ];

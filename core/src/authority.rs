@@ -23,6 +23,10 @@ const AUTHORITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How long a server's certificate is good for.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
+/// The advice for an operation that needs a CA in a forest that has none.
+pub const NO_CA_REMEDY: &str = "a forest that was created with NimsForest has no CA and cannot get one: plant a new forest \
+                                with nats-server and restore a backup into it";
+
 /// Why a certificate cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a certificate cannot be made: {0}")]

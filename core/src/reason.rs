@@ -291,7 +291,7 @@ reasons! {
     /// A peer answers and no route to it stands.
     PeerNoRoute = "peer_no_route", "check that both run in one cluster with the same credentials";
     /// What the nodes' servers tell each other is not encrypted. A note in /health: no check warns of it.
-    RoutesInClear = "routes_in_clear", "NimsForest does not support TLS on routes: connect the nodes over a private network or WireGuard";
+    RoutesInClear = "routes_in_clear", "a forest that runs NimsForest or was created with it cannot use TLS on routes: connect the nodes over WireGuard, or plant a new forest with nats-server and restore a backup into it";
     /// The registry has entries of this forest that no agent writes, or more of them than are followed.
     PeersNotFollowed = "peers_not_followed", "take what is no node out of registry.json by hand, and look who can write to the share";
 

@@ -264,7 +264,7 @@ fn first_snapshot(settings: &Settings) -> Snapshot {
         onward: None,
         findings: Findings::new(|_| Finding::starting()),
         peer_ips: Arc::default(),
-        encrypted: false,
+        encrypted: None,
         leader: None,
         founder: false,
         witness: false,

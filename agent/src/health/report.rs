@@ -58,7 +58,7 @@ pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Times
         load: snapshot.engine.load,
         cpu_hour: snapshot.engine.hour.minutes(),
         rotation: snapshot.rotation,
-        encrypts: snapshot.encrypted,
+        encrypts: snapshot.encrypted == Some(true),
         leader: snapshot.leader.clone(),
         founder: snapshot.founder,
         witness: snapshot.witness,
@@ -75,13 +75,17 @@ pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Times
 }
 
 fn notes(snapshot: &Snapshot) -> Vec<Note> {
-    if snapshot.peer_ips.is_empty() || snapshot.engine.kind != EngineKind::Nimsforest.as_str() {
+    if snapshot.peer_ips.is_empty() {
         return Vec::new();
     }
-    let output =
-        "the routes to other nodes are not encrypted; NimsForest supports neither TLS nor a route password, \
-                  so only the firewall protects them"
-            .to_owned();
+    let cause = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
+        "NimsForest supports neither TLS nor a route password, so only the firewall protects them"
+    } else if snapshot.encrypted == Some(false) {
+        "they require a password, but the forest has no CA for TLS"
+    } else {
+        return Vec::new();
+    };
+    let output = format!("the routes to other nodes are not encrypted; {cause}");
     vec![Note { reason: Reason::RoutesInClear.into(), output }]
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn snapshot(now: Instant) -> Snapshot {
             CheckName::RegistryEntry => pass(Observed::Since(now)),
             _ => pass(Observed::Nothing),
         }),
-        encrypted: false,
+        encrypted: None,
         leader: None,
         founder: false,
         witness: false,
@@ -202,4 +202,27 @@ fn strangers_do_not_read_what_is_withheld() {
         |audience| report(&snapshot, audience, now, wall()).checks[CheckName::EngineProcess].output.clone();
     assert!(output(Audience::Trusted).contains("hunter2"));
     assert_eq!(output(Audience::Stranger), format!("it ended; {}", Reason::EngineExited.remedy()));
+}
+
+#[test]
+fn unencrypted_routes_are_reported_for_either_engine() {
+    let now = Instant::now();
+    let cases = [
+        ("nats-server", Some(false), Some("the forest has no CA")),
+        ("nats-server", Some(true), None),
+        // A stopped server has no routes, which says nothing about the forest's CA.
+        ("nats-server", None, None),
+        ("nimsforest", Some(false), Some("only the firewall protects them")),
+        ("nimsforest", None, Some("only the firewall protects them")),
+    ];
+    for (kind, encrypted, expected) in cases {
+        let mut snapshot = Snapshot { encrypted, ..snapshot(now) };
+        snapshot.engine.kind = kind;
+        let notes = report(&snapshot, Audience::Trusted, now, wall()).notes;
+        assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {encrypted:?}: {notes:?}");
+        if let Some(cause) = expected {
+            assert_eq!(notes[0].reason.known(), Some(Reason::RoutesInClear));
+            assert!(notes[0].output.contains(cause), "{notes:?}");
+        }
+    }
 }

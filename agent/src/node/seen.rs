@@ -77,8 +77,8 @@ pub struct Seen {
     pub witness_carried: Option<Progress>,
     /// And the front, or that there is none.
     pub front_carried: Option<Progress>,
-    /// Are all routes of the engine encrypted?
-    pub encrypts: bool,
+    /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
+    pub encrypts: Option<bool>,
     /// Corrupt copies of the registry that lie beside it.
     pub corrupt_copies: Arc<[String]>,
     /// Which file the engine's executable is.
@@ -187,8 +187,8 @@ pub enum Fact {
     Binary(FileIdentity),
     /// How many firewall rules of ours stand.
     FirewallRules(Option<u64>),
-    /// Are all routes of the engine encrypted?
-    Encrypts(bool),
+    /// Whether the engine's routes use TLS, or `None` if no engine is running.
+    Encrypts(Option<bool>),
     /// Where clients from outside get in.
     Outside(Option<Outside>),
     /// By which certificate this node is known.

@@ -40,8 +40,8 @@ pub struct Snapshot {
     pub findings: Findings,
     /// Addresses of the peers, who may see more than strangers.
     pub peer_ips: Arc<[IpAddr]>,
-    /// Are the routes to them encrypted?
-    pub encrypted: bool,
+    /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
+    pub encrypted: Option<bool>,
     /// Who leads the meta group.
     pub leader: Option<String>,
     /// Did this node found it?

@@ -99,11 +99,11 @@ impl EngineStep {
         let (step, known) = (self.clone(), seen.clone());
         let compared = off_thread(move || {
             // First: the next configuration is not this server's yet.
-            let encrypts = known.engine.pid.is_some() && routes_use_tls(&step.settings);
+            let encrypts = known.engine.pid.map(|_| routes_use_tls(&step.settings));
             Ok((encrypts, step.compare(&known, displaced)))
         })
         .await;
-        let (encrypts, compared) = compared.unwrap_or_else(|fault| (false, Err(fault)));
+        let (encrypts, compared) = compared.unwrap_or_else(|fault| (None, Err(fault)));
         let (result, notes) = compared
             .map_or_else(|fault| (Err(fault), Vec::new()), |(_, verdict, notes)| (verdict.into(), notes));
         let answers = seen.engine.pid.is_some() && seen.view.answers == seen.engine.pid;

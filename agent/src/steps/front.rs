@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_core::authority::NO_CA_REMEDY;
 use forest_core::health::Outside;
 use forest_core::reason::Reason;
 use forest_core::secrets::Clients;
@@ -132,7 +133,7 @@ impl FrontStep {
         };
         let Some(tls) = self.certificates.for_clients(record, &place)? else {
             let fault = closed("the forest has no certificate authority, by which clients would know it");
-            return Err(fault.advise("morpheus rotate-secrets FOREST --ca"));
+            return Err(fault.advise(NO_CA_REMEDY));
         };
         let plan = Plan {
             settings: &self.settings,

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use forest_core::authority::NO_CA_REMEDY;
 use forest_core::health::{CheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -297,11 +298,20 @@ async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(
             return refuse(format!("{message}: they come by ssh (morpheus connect {id})"));
         }
     }
+    missing_ca(id, secrets).map_or(Ok(()), refuse)
+}
+
+/// Explains why the forest has no CA that clients could trust. Returns `None` if it has one.
+fn missing_ca(id: &ForestId, secrets: &Secrets) -> Option<String> {
     match secrets.record() {
-        Some(record) if record.trust().is_some() => Ok(()),
-        _ => {
-            refuse(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
+        None => {
+            Some(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
         }
+        // The CA is created together with the record or never.
+        Some(record) if record.trust().is_none() => Some(format!(
+            "{id} has no certificate authority, which external clients need; {NO_CA_REMEDY}, or use `morpheus connect {id}`"
+        )),
+        Some(_) => None,
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::authority::Authority;
+use forest_core::authority::{Authority, NO_CA_REMEDY};
 use forest_core::health::{CheckName, HealthReport, Status};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -217,7 +217,10 @@ impl Rotator<'_> {
                 return Ok(None);
             }
             if self.authority && record.authority.is_none() {
-                let message = format!("{} has no certificate authority to replace{UNCHANGED}", self.forest);
+                let message = format!(
+                    "{} has no certificate authority to replace; {NO_CA_REMEDY}{UNCHANGED}",
+                    self.forest
+                );
                 return Err(Failure::new(Reason::NotSupported, message));
             }
             let now = Timestamp::now();

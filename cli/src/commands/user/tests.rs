@@ -210,3 +210,16 @@ fn from_rejects_any_combined_with_a_network() {
     assert_eq!(allowed_networks(&[None]), Ok(None));
     assert_eq!(allowed_networks(&[office, None]).unwrap_err().reason, Reason::Usage);
 }
+
+#[test]
+fn missing_ca_advises_waiting_only_before_the_bootstrap() {
+    let id: ForestId = "grove".parse().unwrap();
+    let now = jiff::Timestamp::now();
+    let without_ca = Secrets::empty().found(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
+    let ca = forest_core::authority::Authority::generate(&id, now).unwrap();
+
+    assert!(missing_ca(&id, &Secrets::empty()).unwrap().contains("wait until"));
+    let message = missing_ca(&id, &without_ca).unwrap();
+    assert!(message.contains("plant a new forest") && !message.contains("wait"), "{message}");
+    assert_eq!(missing_ca(&id, &without_ca.certified_by(&ca).unwrap()), None);
+}

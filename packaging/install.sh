@@ -82,13 +82,20 @@ if [ -n "$prefix" ]; then
     mkdir -p "$prefix/bin" 2>/dev/null && [ -w "$prefix/bin" ] ||
         fail "$prefix/bin cannot be written: run it by sudo, or say --prefix ~/.local"
     prefix=$(cd "$prefix" && pwd)
+    trap 'rm -rf "$tmp" "$prefix/bin/.forest-agent.new" "$prefix/bin/.morpheus.new"' EXIT
+    config=${FOREST_AGENT_CONFIG:-/etc/morpheus/agent.yaml}
     for program in $programs; do
         # Whole or not at all, also where the old one runs.
         install -m 755 "$tmp/${archive%.tar.gz}/$program" "$prefix/bin/.$program.new"
-        "$prefix/bin/.$program.new" --version >/dev/null || {
-            rm -f "$prefix/bin/.$program.new"
+        "$prefix/bin/.$program.new" --version >/dev/null ||
             fail "$program does not run here: it needs Linux 5.10 and glibc 2.28, or newer ones"
-        }
+        # A user who cannot write the node's config does not own its agent, and cannot read its state.
+        if [ "$program" = forest-agent ] && [ -e "$prefix/bin/$program" ] && [ -w "$config" ]; then
+            "$prefix/bin/.$program.new" check-state --config "$config" >/dev/null ||
+                fail "the new forest-agent cannot read this node's config or state (see above); nothing was installed"
+        fi
+    done
+    for program in $programs; do
         mv "$prefix/bin/.$program.new" "$prefix/bin/$program"
         say "installed $prefix/bin/$program"
     done

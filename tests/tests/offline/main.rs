@@ -9,3 +9,4 @@ mod cloud;
 mod cloud_init;
 mod docs;
 mod hetzner;
+mod install_script;

@@ -6,6 +6,7 @@
 mod addresses;
 mod bare_machine;
 mod cluster;
+mod debian_package;
 mod firewall;
 mod hang;
 mod hangfs;

@@ -1,0 +1,60 @@
+//! `packaging/install.sh --prefix`, with an archive of fake binaries.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use forest_core::program::Sha256;
+use forest_tests::{bounded, programs};
+
+/// Installs both binaries into `root/bin`. Their `check-state` exits with `check_status`.
+fn install(root: &Path, check_status: u8) -> Output {
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let name = format!("forest-9.0.0-{architecture}");
+    let archive = format!("{name}.tar.gz");
+    let dist = tempfile::tempdir().unwrap();
+    let dist = dist.path();
+    fs::create_dir(dist.join(&name)).unwrap();
+    let binary = format!("#!/bin/sh\n[ \"$1\" != check-state ] || exit {check_status}\n");
+    for program in ["forest-agent", "morpheus"] {
+        programs::script(&dist.join(&name).join(program), &binary);
+    }
+    let packed = bounded::output(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));
+    assert!(packed.status.success(), "{packed:?}");
+    let digests = format!("{}  {archive}", Sha256::of(fs::read(dist.join(&archive)).unwrap()));
+    let script = dist.join("install.sh");
+    fs::write(&script, include_str!("../../../packaging/install.sh").replace("@DIGESTS@", &digests)).unwrap();
+
+    let mut command = Command::new("sh");
+    command.arg(script).arg("--prefix").arg(root).args(["morpheus", "forest-agent"]);
+    bounded::output(command.env("FOREST_AGENT_CONFIG", root.join("agent.yaml")))
+}
+
+#[test]
+fn agent_of_a_node_is_replaced_only_by_one_that_reads_its_state() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let agent = root.join("bin/forest-agent");
+    fs::create_dir(root.join("bin")).unwrap();
+    fs::write(&agent, "installed").unwrap();
+    fs::write(root.join("agent.yaml"), "").unwrap();
+
+    let refused = install(root, 78);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("nothing was installed"), "{refused:?}");
+    assert_eq!(refused.status.code(), Some(1));
+    assert_eq!(fs::read_to_string(&agent).unwrap(), "installed");
+    assert_eq!(fs::read_dir(root.join("bin")).unwrap().count(), 1);
+
+    let accepted = install(root, 0);
+    assert!(accepted.status.success(), "{accepted:?}");
+    assert_ne!(fs::read_to_string(&agent).unwrap(), "installed");
+}
+
+#[test]
+fn state_is_not_checked_on_a_machine_that_is_not_a_node() {
+    let root = tempfile::tempdir().unwrap();
+    for _ in 0..2 {
+        let output = install(root.path(), 78);
+        assert!(output.status.success(), "{output:?}");
+    }
+}

@@ -163,6 +163,9 @@ pub struct Newer {
     /// Go back to an older engine, where it can read all streams
     #[arg(long, requires = "engine")]
     pub downgrade: bool,
+    /// Fetch and check the binaries, but replace nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Wait at most this long until the engine is well
     #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
     pub wait: Duration,

@@ -56,6 +56,8 @@ pub(super) fn run(
         print_json(&json!({
             "node_id": report.node_id, "agent": report.release_id, "version": version, "pid": pid, "error": null,
         }));
+    } else if newer.dry_run {
+        print(&format!("{} accepts the upgrade; nothing was changed", report.node_id));
     } else {
         let version = version.as_deref().unwrap_or("of unknown version");
         print(&format!(
@@ -99,9 +101,18 @@ impl Upgrade<'_> {
             );
             return Err(Failure::new(Reason::Usage.code(), error).exiting(2));
         }
-        status::ask(self.settings).await?;
+        let report = status::ask(self.settings).await?;
         if let Some(engine) = &engine {
-            self.compare(engine, newer.downgrade).await?;
+            self.compare(engine, newer).await?;
+        }
+        if newer.dry_run {
+            if let Some(engine) = &engine {
+                self.config_with(engine)?;
+            }
+            if let Some(agent) = &agent {
+                self.check_agent(agent).await?;
+            }
+            return Ok(report);
         }
         let mut replaced = None;
         if let Some(agent) = &agent {
@@ -136,7 +147,8 @@ impl Upgrade<'_> {
     }
 
     /// May the engine that is to come serve the store? Fetched aside and asked, before anything is changed.
-    async fn compare(&self, engine: &Download, downgrade: bool) -> Result<(), Failure> {
+    async fn compare(&self, engine: &Download, newer: &Newer) -> Result<(), Failure> {
+        let Newer { downgrade, dry_run, .. } = *newer;
         let binary = &self.settings.engine.binary;
         let written = Written::by_engine(self.settings, &Versions::default());
         let called = printable(&engine.url);
@@ -148,6 +160,9 @@ impl Upgrade<'_> {
         }
         let tried = path.clone();
         let compare = move || {
+            if downgrade && dry_run {
+                return written.would_accept(&tried);
+            }
             if downgrade {
                 written.accept(&tried)?;
             }
@@ -177,12 +192,33 @@ impl Upgrade<'_> {
     /// path in the result says. `None`: it is there already.
     async fn replace_agent(&self, download: &Download) -> Result<Option<Replaced>, Failure> {
         let target = self.target()?;
-        let (new, old) = (beside(&target, "new"), beside(&target, "before"));
+        let old = beside(&target, "before");
         if is_that(&target, download).await? {
             // Put there by an upgrade that was cut short, perhaps.
             let cut_short = self.runs()? != target && old.exists();
             return Ok(cut_short.then_some(Replaced { target, old }));
         }
+        let new = self.stage_agent(download, &target).await?;
+        let moved = match fs::remove_file(&old) {
+            Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),
+            _ => fs::hard_link(&target, &old).and_then(|()| fs::rename(&new, &target)),
+        };
+        moved.map_err(|err| unwritable("replace", &target, &err))?;
+        Ok(Some(Replaced { target, old }))
+    }
+
+    /// Runs the checks of [`Self::replace_agent`] without replacing the agent.
+    async fn check_agent(&self, download: &Download) -> Result<(), Failure> {
+        let target = self.target()?;
+        if !is_that(&target, download).await? {
+            // The next upgrade overwrites a file that cannot be removed.
+            let _ = fs::remove_file(self.stage_agent(download, &target).await?);
+        }
+        Ok(())
+    }
+
+    /// Fetches a new agent next to `target`, checks that it can take over this node, and returns its path.
+    async fn stage_agent(&self, download: &Download, target: &Path) -> Result<PathBuf, Failure> {
         let runs = self.runs()?;
         let runs = PathBuf::from(runs.to_string_lossy().trim_end_matches(" (deleted)"));
         if runs != target {
@@ -192,6 +228,7 @@ impl Upgrade<'_> {
             return Err(Fault::new(Reason::AgentStart, message).advise(advice).into());
         }
         explain(&format!("fetching {}", printable(&download.url)));
+        let new = beside(target, "new");
         fetch(download, &new).await?;
         try_out(&new).await?;
         if let Err(fault) = format::check_with(&new, &self.settings.state_dir).await {
@@ -199,16 +236,18 @@ impl Upgrade<'_> {
             let _ = fs::remove_file(&new);
             return Err(fault.into());
         }
-        let moved = match fs::remove_file(&old) {
-            Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),
-            _ => fs::hard_link(&target, &old).and_then(|()| fs::rename(&new, &target)),
-        };
-        moved.map_err(|err| unwritable("replace", &target, &err))?;
-        Ok(Some(Replaced { target, old }))
+        Ok(new)
     }
 
     /// Points `engine.download` of agent.yaml at another file.
     fn point_at(&self, download: &Download) -> Result<(), Failure> {
+        let Some(text) = self.config_with(download)? else { return Ok(()) };
+        let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
+        Ok(files::put(self.config, text.as_bytes(), mode)?)
+    }
+
+    /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
+    fn config_with(&self, download: &Download) -> Result<Option<String>, Failure> {
         let path = self.config;
         let by_hand = || {
             let message = format!(
@@ -221,7 +260,7 @@ impl Upgrade<'_> {
         };
         let known = self.settings.engine.download.as_ref().ok_or_else(by_hand)?;
         if known == download {
-            return Ok(());
+            return Ok(None);
         }
         let text = fs::read_to_string(path).map_err(|err| unwritable("read", path, &err))?;
         let next = text
@@ -233,9 +272,7 @@ impl Upgrade<'_> {
         if Settings::parse(&next, path).ok().as_ref() != Some(&wanted) {
             return Err(by_hand());
         }
-        let mode = fs::metadata(path).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        files::put(path, next.as_bytes(), mode)?;
-        Ok(())
+        Ok(Some(next))
     }
 
     /// The agent reads its settings anew, and executes what stands at its path now. One that does not come is given

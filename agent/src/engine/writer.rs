@@ -210,7 +210,21 @@ impl Written {
     /// `engine_downgrade` where it cannot, naming the streams; `data_dir`, `state_dir`, `engine_not_executable` where
     /// nobody knows, or it cannot be noted.
     pub fn accept(&self, program: &Path) -> Result<(), Fault> {
-        let Some(next) = self.versions.supported(program, self.kind)? else { return Ok(()) };
+        self.downgrades(program)?.iter().try_for_each(|(written, writer)| written.note.write(writer))
+    }
+
+    /// Checks that [`Written::accept`] would accept `program`. Writes nothing.
+    ///
+    /// # Errors
+    /// As [`Written::accept`].
+    pub fn would_accept(&self, program: &Path) -> Result<(), Fault> {
+        self.downgrades(program).map(drop)
+    }
+
+    /// Returns the stores for which `program` is a downgrade, each with the record that accepts it.
+    fn downgrades(&self, program: &Path) -> Result<Vec<(Self, Writer)>, Fault> {
+        let mut downgrades = Vec::new();
+        let Some(next) = self.versions.supported(program, self.kind)? else { return Ok(downgrades) };
         let witnesses = self.witnesses.iter().flat_map(|root| self.of_witnesses(root));
         for written in std::iter::once(self.clone()).chain(witnesses) {
             let Some(writer) = written.writer()? else { continue };
@@ -230,9 +244,9 @@ impl Written {
                 let advice = "stay with the newer server, or delete these streams first";
                 return Err(Fault::new(Reason::EngineDowngrade, message).advise(advice));
             }
-            written.note.write(&Writer { accepted: Some(next), ..writer })?;
+            downgrades.push((written, Writer { accepted: Some(next), ..writer }));
         }
-        Ok(())
+        Ok(downgrades)
     }
 
     fn of_witnesses(&self, root: &Path) -> Vec<Self> {

@@ -83,8 +83,13 @@ impl Upgrade {
         let problem = fates.iter().find_map(|(node, _, end)| {
             let failure = end.as_ref().err()?;
             if failure.reason == Reason::StateFormat {
-                // The node refused the new agent and is still running.
-                return Some(Failure::new(failure.reason, format!("{}; {left} left as before", failure.message)));
+                // The node is still running. It was skipped by the initial check, or its state changed afterwards.
+                let message = format!(
+                    "{}; {left} not upgraded. The forest still records the new agent for new nodes: run `morpheus upgrade {} \
+                     --agent FILE` with an agent that every node accepts",
+                    failure.message, self.forest
+                );
+                return Some(Failure::new(failure.reason, message));
             }
             let message = format!(
                 "{node} did not come back: {}; {left} left as before. Next: morpheus logs {} {node}; then run the upgrade \

@@ -5,6 +5,7 @@ pub mod bill;
 pub mod diagnosis;
 pub mod engines;
 pub(crate) mod examination;
+pub(crate) mod fetch;
 pub mod gifts;
 pub mod hosts;
 pub mod inventory;

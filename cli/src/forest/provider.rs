@@ -241,13 +241,20 @@ pub(crate) trait Provider: Ledger {
     /// Looks into the programs that nodes are to go over to.
     async fn newer(&self, plan: &Plan<Self::Programs>, files: Files<'_>) -> Result<Self::Newer, Failure>;
 
-    /// Puts them where nodes find them; what is recorded of them.
+    /// Makes the new binaries available to the nodes, and returns what the registry should record.
+    ///
+    /// Unless [`Provider::newer`] could check the nodes itself, each of `nodes` must accept the binaries first. New
+    /// machines boot what is recorded, so a refused binary must not be recorded anywhere.
     async fn supply(
         &self,
-        plan: &Plan<Self::Programs>,
+        forest: &Forest<'_, Self>,
+        nodes: &[&NodeId],
         newer: &Self::Newer,
+        restart: Restart,
         progress: &mut Progress,
-    ) -> Result<Self::Programs, Failure>;
+    ) -> Result<Self::Programs, Failure>
+    where
+        Self: Sized;
 
     /// Has a node go over to them. `plan` has them already.
     async fn go_over(

@@ -40,9 +40,11 @@ impl<P: Provider> Forest<'_, P> {
             Some(_) => self.patience(restart.limit.min(RETURN)).serving(&targets).await,
         };
         let (turns, older) = (Turns { stopped, away }, self.plan.files());
-        self.plan.programs = self.provider.supply(&self.plan, newer, progress).await?;
+        let order = turns.order(&targets, |target| &target.node);
+        let checked = turns.to_check(order.iter().map(|target| &target.node));
+        self.plan.programs = self.provider.supply(self, &checked, newer, restart, progress).await?;
         let mut fates = Vec::new();
-        for target in turns.order(&targets, |target| &target.node) {
+        for target in order {
             self.provider.update(&mut |registry| {
                 let (plan, node) = (&self.plan, Some(&target.node));
                 Ok(record::equip(registry, &plan.id, &plan.programs, node, Timestamp::now()))
@@ -69,6 +71,27 @@ impl<P: Provider> Forest<'_, P> {
         Ok(fates)
     }
 
+    /// Asks a node's agent whether it would accept the arguments of [`Forest::go_over`]. The node is not changed.
+    ///
+    /// # Errors
+    /// The agent's reason for refusing, or the reason that it is unreachable.
+    pub(crate) async fn check_upgrade(
+        &self,
+        node: &NodeId,
+        programs: &[(&str, Download)],
+        restart: Restart,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
+        let arguments = upgrade_arguments(programs, restart);
+        let arguments: Vec<&str> = arguments.iter().map(String::as_str).chain(["--dry-run"]).collect();
+        match self.exec(node, &arguments, node, progress).await {
+            Ok(_) => Ok(()),
+            Err(failure) => {
+                Err(Failure::new(failure.reason, format!("{}; nothing was changed", failure.message)))
+            }
+        }
+    }
+
     /// Has the agent of a node go over to these programs, `agent` and `engine`, which it fetches.
     pub(crate) async fn go_over(
         &self,
@@ -77,13 +100,7 @@ impl<P: Provider> Forest<'_, P> {
         restart: Restart,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let mut words = vec!["upgrade".to_owned()];
-        for (name, download) in programs {
-            words.extend([format!("--{name}"), download.url.to_string()]);
-            words.extend([format!("--{name}-sha256"), download.sha256.to_string()]);
-        }
-        words.extend(["--wait".to_owned(), format!("{}s", restart.limit.as_secs())]);
-        words.extend(restart.downgrade.then(|| "--downgrade".to_owned()));
+        let words = upgrade_arguments(programs, restart);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         self.exec(node, &words, node, progress).await?;
         if programs.iter().any(|(name, _)| *name == "agent")
@@ -104,6 +121,18 @@ impl<P: Provider> Forest<'_, P> {
     }
 }
 
+/// Returns the arguments of `forest-agent` that upgrade a node to `programs`.
+fn upgrade_arguments(programs: &[(&str, Download)], restart: Restart) -> Vec<String> {
+    let mut words = vec!["upgrade".to_owned()];
+    for (name, download) in programs {
+        words.extend([format!("--{name}"), download.url.to_string()]);
+        words.extend([format!("--{name}-sha256"), download.sha256.to_string()]);
+    }
+    words.extend(["--wait".to_owned(), format!("{}s", restart.limit.as_secs())]);
+    words.extend(restart.downgrade.then(|| "--downgrade".to_owned()));
+    words
+}
+
 /// In which order nodes are upgraded, where that goes on.
 #[derive(Debug, Default)]
 struct Turns {
@@ -116,6 +145,14 @@ struct Turns {
 impl Turns {
     fn is_away(&self, node: &NodeId) -> bool {
         self.away.iter().any(|(away, _)| away == node)
+    }
+
+    /// Returns the nodes that must accept the new binaries before they are recorded, given the upgrade's `order`.
+    ///
+    /// A node that is down is skipped unless it is first, so that it cannot block the recovery of the nodes before it.
+    fn to_check<'a>(&self, order: impl Iterator<Item = &'a NodeId>) -> Vec<&'a NodeId> {
+        let required = order.enumerate().filter(|(position, node)| *position == 0 || !self.is_away(node));
+        required.map(|(_, node)| node).collect()
     }
 
     /// First those that are away, for the others have to be there when one that serves is restarted; then the one that
@@ -149,5 +186,13 @@ mod tests {
         assert_eq!(order(Some(1), &[]), ["n-2", "n-1", "n-3", "n-4"]);
         assert_eq!(order(Some(1), &[3]), ["n-4", "n-2", "n-1", "n-3"]);
         assert_eq!(order(Some(3), &[0, 3]), ["n-4", "n-1", "n-2", "n-3"]);
+    }
+
+    #[test]
+    fn node_that_is_down_is_checked_only_if_it_is_first() {
+        let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
+        assert_eq!(Turns::default().to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
+        let away = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
+        assert_eq!(Turns { stopped: None, away }.to_check(ids.iter()), [&ids[0], &ids[2]]);
     }
 }

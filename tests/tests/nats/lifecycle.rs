@@ -148,6 +148,16 @@ fn newer_programs_are_fetched_and_gone_over_to() {
     let refused = upgrade(&["--engine", &url(&unsupported), "--engine-sha256", &sha256(&unsupported)]).1;
     assert_eq!(refused["error"]["reason"], "engine_unsupported", "{refused:#}");
     assert_eq!(sha256(&engine), sha256(old));
+    let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
+    let (code, result) = upgrade(&[&agent_args[..], &engine_args[..], &["--dry-run"]].concat());
+    assert_eq!(code, Some(0), "{result:#}");
+    assert_eq!(
+        fs::read_to_string(grove.path("agent.yaml")).unwrap(),
+        config,
+        "the dry run edited the config"
+    );
+    assert!(fs::read(&agent).unwrap() == fs::read(agent_binary()).unwrap(), "the dry run replaced the agent");
+    assert!(!grove.path("forest-agent.new").exists());
     let (code, told) = upgrade(&agent_args);
     assert_eq!(code, Some(0), "{told:#}");
     check("upgrade", &told);

@@ -1,6 +1,7 @@
 //! `morpheus plant ssh`: machines that somebody has become nodes, by a real sshd, and are given back.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -179,4 +180,34 @@ fn a_planting_that_was_killed_goes_on_and_no_machine_is_taken_from_others() {
     // By what the refusal said.
     let _ = machines.run(2, "forest-agent uninstall && rm /etc/morpheus/agent.yaml").exits(0);
     let _ = plant(&machines, &format!("{elm} --dry-run")).exits(0);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn upgrade_and_repair_keep_the_agent_if_the_new_one_is_refused() {
+    let machines = with_a_share(1);
+    let _ = plant(&machines, "plant ssh root@m1 --name grove --json --yes").exits(0);
+    let programs = registry(&machines)["forests"]["grove"]["programs"].clone();
+    let inodes = || {
+        ["usr-local-bin/forest-agent", "etc/morpheus/agent.yaml"]
+            .map(|path| machines.disk(1, path).metadata().unwrap().ino())
+    };
+    let installed = inodes();
+
+    let refused = run(&machines, "upgrade grove --agent /bin/true --json --yes").exits(1).json();
+    assert_eq!(refused["error"]["reason"], "agent_start", "{refused:#}");
+    let record = &registry(&machines)["forests"]["grove"];
+    assert_eq!(record["programs"], programs);
+    assert_eq!(record["upgrading"], Value::Null);
+
+    let _ = machines.run(1, "systemctl stop forest-agent").exits(0);
+    let version_file = machines.disk(1, "var-lib/forest-agent/format.json");
+    fs::write(&version_file, r#"{"format_version":2}"#).unwrap();
+    let repair = "grow grove --repair --json --yes";
+    let refused = plant(&machines, repair).exits(1).json();
+    assert_eq!(refused["error"]["reason"], "state_format", "{refused:#}");
+    assert_eq!(inodes(), installed);
+
+    fs::write(&version_file, r#"{"format_version":1}"#).unwrap();
+    let _ = plant(&machines, repair).exits(0);
 }

@@ -19,7 +19,6 @@ mod bill;
 pub(super) mod check;
 pub mod elf;
 pub mod fell;
-mod fetch;
 pub mod forest;
 pub mod handout;
 pub mod hosts;

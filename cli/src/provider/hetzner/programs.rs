@@ -9,14 +9,13 @@ use forest_core::reason::Reason;
 use forest_core::version::Version;
 
 use super::elf::{self, Architecture};
-use super::fetch;
 use crate::args;
 use crate::config::{Download, Engine, EngineKind};
 use crate::environment::Environment;
 use crate::failure::Failure;
-use crate::forest::engines;
 use crate::forest::server_download::{ObtainedServer, ServerDownloader};
 use crate::forest::shelf::{Programs, Shelved};
+use crate::forest::{engines, fetch};
 use crate::nats_release;
 use crate::ui::progress::Progress;
 

@@ -13,7 +13,6 @@ use tokio::process::Command;
 use super::api::wire::Server;
 use super::fell::discard;
 use super::forest::{Cloud, Kit};
-use super::handout::Part;
 use super::hosts::{host, hosts};
 use super::instruct::Instructions;
 use super::preflight::Prepared;
@@ -23,7 +22,7 @@ use super::seen::Seen;
 use super::site::Site;
 use super::ssh::{self, AGENT, Ssh};
 use super::supply::Newer;
-use super::told::{Telling, mounted};
+use super::told::Telling;
 use super::{journal, preview};
 use crate::args::{self, Monitoring};
 use crate::failure::Failure;
@@ -33,7 +32,7 @@ use crate::forest::gifts::{Brought, Gifts, taken_over};
 use crate::forest::hosts::Host;
 use crate::forest::logs::Line;
 use crate::forest::probe::{Http, Target, has_ipv6};
-use crate::forest::provider::{Files, Forest, Located, Provider, Restart, Span, Taking};
+use crate::forest::provider::{Files, Forest, Ledger as _, Located, Provider, Restart, Span, Taking};
 use crate::forest::ready::Awaited;
 use crate::forest::record::{Request, Worker};
 use crate::forest::report::{Absent, Orphan};
@@ -305,13 +304,29 @@ impl Provider for Site {
 
     async fn supply(
         &self,
-        plan: &Plan,
+        forest: &Forest<'_, Self>,
+        nodes: &[&NodeId],
         newer: &Newer,
+        restart: Restart,
         progress: &mut Progress,
     ) -> Result<Option<Programs>, Failure> {
         let ordered = newer.orders.iter().map(|(part, program)| (*part, program));
-        self.upload(ordered.clone().map(|(_, program)| program), Some(&newer.supplies), progress).await?;
-        self.records.note(&plan.mark(), ordered)?;
+        let files: Vec<_> = ordered.clone().map(|(_, program)| program.clone()).collect();
+        self.upload(&files, Some(&newer.supplies), progress).await?;
+        let downloads = newer.downloads()?;
+        for node in nodes {
+            if let Err(refusal) = forest.check_upgrade(node, &downloads, restart, progress).await {
+                let removed = self.update(&mut |registry| {
+                    self.sweep(registry, &forest.plan.id, &files);
+                    Ok(None)
+                });
+                if let Err(err) = removed {
+                    tracing::warn!(%err, "failed to remove the refused binaries from the share");
+                }
+                return Err(refusal);
+            }
+        }
+        self.records.note(&forest.plan.mark(), ordered)?;
         Ok(Some(newer.supplies.record()))
     }
 
@@ -323,11 +338,7 @@ impl Provider for Site {
         restart: Restart,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let mut programs = Vec::new();
-        for (part, program) in &newer.orders {
-            programs.push((if *part == Part::Agent { "agent" } else { "engine" }, mounted(program)?));
-        }
-        forest.go_over(node, &programs, restart, progress).await
+        forest.go_over(node, &newer.downloads()?, restart, progress).await
     }
 
     async fn bill(&self) -> Option<Bill> {

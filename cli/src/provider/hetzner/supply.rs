@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use forest_core::program::Download;
 use forest_core::reason::Reason;
 use forest_core::size;
 use jiff::Timestamp;
@@ -13,6 +14,7 @@ use super::preflight::Prepared;
 use super::programs::{BIN, Supplies, Wanted};
 use super::record::Plan;
 use super::site::Site;
+use super::told::mounted;
 use crate::failure::Failure;
 use crate::forest::gifts::{Brought, Gifts};
 use crate::forest::provider::Files;
@@ -28,6 +30,14 @@ pub(crate) struct Newer {
     /// What of that they are told to go over to: only what somebody at this laptop named, now or in the upgrade that goes
     /// on. What the registry alone says is no order of anybody's.
     pub(super) orders: Vec<(Part, Shelved)>,
+}
+
+impl Newer {
+    /// Returns each ordered binary as the name of its `forest-agent upgrade` option and its location on a node.
+    pub(super) fn downloads(&self) -> Result<Vec<(&'static str, Download)>, Failure> {
+        let option = |part| if part == Part::Agent { "agent" } else { "engine" };
+        self.orders.iter().map(|(part, program)| Ok((option(*part), mounted(program)?))).collect()
+    }
 }
 
 impl Site {

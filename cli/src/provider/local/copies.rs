@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use forest_core::id::ForestId;
-use forest_core::program::Sha256;
+use forest_core::program::{Sha256, printable};
 use forest_core::reason::Reason;
 use tempfile::NamedTempFile;
 
@@ -18,7 +18,8 @@ use crate::args;
 use crate::config::EngineKind;
 use crate::failure::Failure;
 use crate::files;
-use crate::forest::{agent, engines};
+use crate::forest::{agent, engines, fetch};
+use crate::ui::progress::Progress;
 
 /// Where the forest keeps the file at `source`: by what tells one build from the next.
 fn place(layout: &Layout, forest: &ForestId, source: &Path) -> Result<PathBuf, Failure> {
@@ -167,8 +168,24 @@ pub async fn are_themselves(programs: &Programs) -> Result<(), Failure> {
             Ok(version.require_supported(binary.display())?)
         }
         (Some(binary), None, EngineKind::Nimsforest) => engines::require_supported_file(binary),
-        _ => Ok(()),
+        // `check_download` covers an engine that the nodes download. A dry run may have no binary yet.
+        (_, Some(_), _) | (None, None, _) => Ok(()),
     }
+}
+
+/// Fetches the engine that the nodes will download, if there is one, and checks that its version is supported.
+///
+/// # Errors
+/// `engine_unsupported` if it is too old, and `download_failed` or `download_sha256` if it cannot be fetched intact.
+pub async fn check_download(programs: &Programs, progress: &mut Progress) -> Result<(), Failure> {
+    let Some(download) = &programs.download else { return Ok(()) };
+    // An agent downloads nothing if `engine.binary` already has the digest, so the URL need not be reachable then.
+    let installed = programs.binary.as_ref().and_then(|binary| std::fs::read(binary).ok());
+    let contents = match installed.filter(|contents| Sha256::of(contents) == download.sha256) {
+        Some(contents) => contents,
+        None => fetch::fetch("the engine", download, progress).await?,
+    };
+    engines::require_supported_contents(&printable(&download.url), &contents)
 }
 
 #[cfg(test)]

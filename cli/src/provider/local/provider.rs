@@ -165,14 +165,21 @@ impl Provider for Local {
         named: &args::Programs,
         downloader: ServerDownloader<'_>,
     ) -> Result<Programs, Failure> {
-        let Some(Plan { programs, .. }) = plan else {
+        let Some(plan) = plan else {
             self.nobody_lives(registry, forest)?;
             let programs = programs::find(named, &self.engine, more, &self.env, downloader).await?;
             copies::are_themselves(&programs).await?;
+            if !downloader.dry_run {
+                copies::check_download(&programs, &mut downloader.ui.progress()).await?;
+            }
             return Ok(programs);
         };
-        let mended = copies::mended(forest, programs, named).await?;
-        let programs = mended.as_ref().unwrap_or(programs);
+        let mended = copies::mended(forest, &plan.programs, named).await?;
+        if let Some(next) = &mended {
+            // The replacement becomes the agent of the existing members too.
+            self.check_state(plan, next).await?;
+        }
+        let programs = mended.as_ref().unwrap_or(&plan.programs);
         if more > 0 && programs.engine == EngineKind::Nimsforest {
             return Err(Failure::new(Reason::NotSupported, ONE_NIMSFOREST));
         }
@@ -333,8 +340,15 @@ impl Provider for Local {
         Ok(next)
     }
 
-    async fn supply(&self, plan: &Plan, newer: &Programs, _: &mut Progress) -> Result<Programs, Failure> {
-        copies::make(&self.layout, &plan.id, newer)
+    async fn supply(
+        &self,
+        forest: &Forest<'_, Self>,
+        _: &[&NodeId],
+        newer: &Programs,
+        _: Restart,
+        _: &mut Progress,
+    ) -> Result<Programs, Failure> {
+        copies::make(&self.layout, &forest.plan.id, newer)
     }
 
     /// The agent executes its successor and its servers do not notice; the engine lets its clients go first. Which node has

@@ -13,6 +13,7 @@ use crate::args::Monitoring;
 use crate::failure::Failure;
 use crate::forest::gifts::Gifts;
 use crate::forest::shelf::{Programs, Shelved};
+use crate::plain;
 
 /// Where programs are kept on a machine, by which its agent fetches them.
 pub(super) const SHELF: &str = "/opt/nimsforest/programs";
@@ -54,6 +55,11 @@ before=$data/jetstream.before-$(date +%s)
 [ ! -e "$data/forest-store.json" ] || mv "$data/forest-store.json" "$before.json"
 [ -d "$data" ] || before=$state.before-$(date +%s)
 [ ! -e "$state" ] || mv "$state" "$before.state""#;
+
+/// Prints the reason if the agent `$1` cannot read the machine's state. Fails if the agent does not run at all.
+const CHECK_STATE: &str = r#"set -e
+"$1" --version >/dev/null
+output=$("$1" check-state /var/lib/forest-agent 2>&1) || printf '%s\n' "${output:-exit status $?}""#;
 
 /// Has the agent `$1` take the place of one of before, and start.
 const START: &str = r#"set -e
@@ -121,13 +127,27 @@ impl Machines {
             self.put(to, &program.file, bytes).await?;
         }
         self.login.run(to, ASIDE, &[], b"").await?;
+        let agent = format!("{SHELF}/{}", agent.file);
+        self.check_state(to, &agent).await?;
         if let Way::Share(share) = &self.way {
             let password = share.password.expose().as_bytes();
             self.write(to, SHARE_PASSWORD, "600", password).await?;
         }
         let text = settings.text().map_err(|err| Failure::new(Reason::ConfigInvalid, err.to_string()))?;
         self.write(to, SETTINGS, "600", text.as_bytes()).await?;
-        self.login.run(to, START, &[&format!("{SHELF}/{}", agent.file)], b"").await.map(drop)
+        self.login.run(to, START, &[&agent], b"").await.map(drop)
+    }
+
+    /// Checks that the binary at the path `agent` on the machine `to` can read the state that is there.
+    async fn check_state(&self, to: &str, agent: &str) -> Result<(), Failure> {
+        let refusal = self.login.run(to, CHECK_STATE, &[agent], b"").await?;
+        let Some(cause) = refusal.lines().next() else { return Ok(()) };
+        let message = format!(
+            "{to}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
+             pass one that reads the format with --agent-binary",
+            plain::line(cause)
+        );
+        Err(Failure::new(Reason::StateFormat, message))
     }
 
     /// Takes a node off its machine. `data`: what it stored goes as well.

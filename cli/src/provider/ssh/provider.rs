@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::program::Download;
 use forest_core::reason::Reason;
 use forest_core::registry::{InstanceLock, Registry};
 use forest_core::secret::Secret;
@@ -355,7 +356,18 @@ impl Provider for Machines {
         Ok(Newer { supplies, orders })
     }
 
-    async fn supply(&self, _: &Plan, newer: &Newer, _: &mut Progress) -> Result<Option<Programs>, Failure> {
+    async fn supply(
+        &self,
+        forest: &Forest<'_, Self>,
+        nodes: &[&NodeId],
+        newer: &Newer,
+        restart: Restart,
+        progress: &mut Progress,
+    ) -> Result<Option<Programs>, Failure> {
+        for node in nodes {
+            let downloads = self.upload(&forest.plan, node, newer, progress).await?;
+            forest.check_upgrade(node, &downloads, restart, progress).await?;
+        }
         Ok(Some(newer.supplies.record()))
     }
 
@@ -367,17 +379,30 @@ impl Provider for Machines {
         restart: Restart,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let to = self.machine(&forest.plan, |(known, _)| known == node.as_str())?.to;
-        let mut programs = Vec::new();
-        for (part, program) in &newer.orders {
-            self.put(&to, &program.file, &newer.supplies.bytes(program, progress).await?).await?;
-            programs.push((*part, program.lying_in(SHELF)?));
-        }
+        let programs = self.upload(&forest.plan, node, newer, progress).await?;
         forest.go_over(node, &programs, restart, progress).await
     }
 }
 
 impl Machines {
+    /// Copies the ordered binaries to a node's machine unless it has them. Returns each as the name of its
+    /// `forest-agent upgrade` option and its location on the machine.
+    async fn upload(
+        &self,
+        plan: &Plan,
+        node: &NodeId,
+        newer: &Newer,
+        progress: &mut Progress,
+    ) -> Result<Vec<(&'static str, Download)>, Failure> {
+        let to = self.machine(plan, |(known, _)| known == node.as_str())?.to;
+        let mut programs = Vec::new();
+        for (part, program) in &newer.orders {
+            self.put(&to, &program.file, &newer.supplies.bytes(program, progress).await?).await?;
+            programs.push((*part, program.lying_in(SHELF)?));
+        }
+        Ok(programs)
+    }
+
     /// The machine of a node, as this laptop knows it.
     fn machine(&self, plan: &Plan, is_it: impl Fn(&(String, Machine)) -> bool) -> Result<Machine, Failure> {
         let found = self.known.of(plan).machines.into_iter().find(is_it);

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
+use forest_core::program::Sha256;
 use forest_core::version::{Succession, Version};
 use forest_tests::client::{Client, make};
-use forest_tests::nats;
 use forest_tests::wait::until_value;
+use forest_tests::{bounded, nats};
 use serde_json::{Value, json};
 
 use crate::common::laptop::Laptop;
@@ -45,4 +46,25 @@ fn check_reports_a_configured_server_that_is_unsupported() {
     let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();
     assert_eq!(check["reason"], "engine_unsupported", "{result:#}");
     assert_explains_unsupported(&check["detail"]);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn plant_refuses_an_unsupported_download_before_it_creates_anything() {
+    let laptop = Laptop::new();
+    let binary = laptop.state.path().join("nats-server");
+    let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
+    std::fs::write(&binary, &build_info).unwrap();
+    let sha256 = Sha256::of(&build_info);
+    let config = format!("engine: {{ download_url: 'file://{}', sha256: '{sha256}' }}\n", binary.display());
+    std::fs::write(laptop.config(), config).unwrap();
+
+    let mut plant = laptop.plain(&["plant", "local", "small", "--name", "grove", "--json", "--yes"]);
+    let output = bounded::output(plant.args(["--config", &laptop.config()]));
+
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
+    assert_explains_unsupported(&result["error"]["message"]);
+    assert_eq!(laptop.done(&["list"])["forests"], json!([]));
+    assert_eq!(laptop.processes(), []);
 }

@@ -72,19 +72,11 @@ fn nodes_go_over_to_newer_programs_one_at_a_time() {
     let before = engines(&laptop);
     assert!(!before.iter().any(runs_the_newest), "{before:?}");
     laptop.run(&["upgrade", "grove"]).exits(2);
-    // What is for no such machine, or is no agent, goes nowhere.
+    // A file that is not a binary for these machines is refused.
     let text = laptop.path("text");
     std::fs::write(&text, "text").unwrap();
     let refused = laptop.run(&["upgrade", "grove", "--engine", text.to_str().unwrap(), "--json"]).exits(1);
     assert_eq!(refused.json()["error"]["reason"], "program_architecture");
-    let refused = laptop.run(&["upgrade", "grove", "--agent", "/bin/true", "--json"]).exits(1).json();
-    fits("action", &refused);
-    let message = refused["error"]["message"].as_str().unwrap();
-    assert!(message.contains("no forest-agent that runs here"), "{message}");
-    assert!(
-        message.contains("grove-node-1 did not come back") && message.contains("1 node left"),
-        "{message}"
-    );
     assert!(!engines(&laptop).iter().any(runs_the_newest));
 
     // One that differs, as a newer one would.
@@ -130,4 +122,38 @@ fn a_laptop_killed_in_the_middle_of_an_upgrade_goes_on_when_asked_again() {
     let after = engines(&laptop);
     assert!(after.len() == 2 && after.iter().all(runs_the_newest), "{after:?}");
     share_has_what_runs(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn refused_agent_is_not_recorded() {
+    let (cloud, laptop, _) = grove();
+    engines(&laptop);
+    let programs = cloud.registry()["forests"]["grove"]["programs"].clone();
+    let assert_refused = |agent: &str, reason: &str| {
+        let result = laptop.run(&["upgrade", "grove", "--agent", agent, "--json"]).exits(1).json();
+        assert_eq!(result["error"]["reason"], reason, "{result:#}");
+        let record = &cloud.registry()["forests"]["grove"];
+        assert_eq!(record["programs"], programs);
+        assert_eq!(record["upgrading"], json!(null));
+        share_has_what_runs(&cloud);
+    };
+
+    assert_refused("/bin/true", "agent_start");
+
+    // Only the second node refuses, so the first one must not have been upgraded by then.
+    let new_agent = laptop.path("new-agent");
+    let contents = [std::fs::read(forest_tests::cloud::laptop::agent()).unwrap(), b"new".to_vec()].concat();
+    std::fs::write(&new_agent, contents).unwrap();
+    cloud.each_machine(|machine| {
+        if machine.name == "grove-node-2" {
+            std::fs::write(
+                machine.disk().join("var-lib/forest-agent/format.json"),
+                r#"{"format_version":2}"#,
+            )
+            .unwrap();
+        }
+    });
+    assert_refused(new_agent.to_str().unwrap(), "state_format");
+    cloud.each_machine(|machine| assert!(!machine.disk().join("usr-local-bin/forest-agent.before").exists()));
 }

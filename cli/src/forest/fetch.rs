@@ -14,7 +14,7 @@ use crate::ui::progress::Progress;
 const STALL: Duration = Duration::from_secs(30);
 
 /// The program, once its SHA-256 is the one that is configured.
-pub(super) async fn fetch(name: &str, from: &Download, progress: &mut Progress) -> Result<Vec<u8>, Failure> {
+pub(crate) async fn fetch(name: &str, from: &Download, progress: &mut Progress) -> Result<Vec<u8>, Failure> {
     let shown = printable(&from.url);
     let failed = |why: &str| {
         let message =

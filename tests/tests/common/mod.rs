@@ -6,4 +6,5 @@ pub(crate) mod cluster;
 pub(crate) mod failover;
 pub(crate) mod laptop;
 pub(crate) mod schema;
+pub(crate) mod store_import;
 pub(crate) mod streams;

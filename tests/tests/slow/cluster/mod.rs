@@ -9,3 +9,4 @@ mod growth;
 mod leave;
 mod lost_store;
 mod renewal;
+mod take_over;

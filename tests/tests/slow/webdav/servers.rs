@@ -25,8 +25,7 @@ const UPDATES: usize = 20;
 /// A refusal is a matter of seconds; an update would wait for two minutes.
 const SOON: Duration = Duration::from_secs(30);
 
-const MARK: &str =
-    "<!-- servers: the table below is made by a test; FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers writes it -->";
+const MARK: &str = "<!-- servers: the table below is made by a test; FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers writes it -->";
 
 /// What a server is good for.
 #[derive(Debug, PartialEq, Eq)]

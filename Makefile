@@ -3,6 +3,8 @@
 # Recipes and scripts run programs from target/, so a target directory from the environment is overridden.
 export CARGO_TARGET_DIR := $(CURDIR)/target
 
+# This builds exactly what `cargo test` builds. --all-targets would compile every binary a second time, as a benchmark.
+BUILD_TESTS = cargo build --locked --workspace --bins --tests --examples
 TEST_OPTIONS = $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) $(FILTER)
 
 .PHONY: help build demo test test-system test-full vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
@@ -50,7 +52,7 @@ tools: ## install the pinned nats-servers into .tools/
 	cargo xtask tools
 
 manual: ## regenerate docs/commands.md from the command lines of both programs
-	cargo build --locked --workspace --all-targets --all-features
+	$(BUILD_TESTS) --all-features
 	target/debug/xtask manual
 
 book: ## build the documentation in target/book and check its links
@@ -101,7 +103,7 @@ newcomer: require-root ## run the README's commands on a minimal Debian and reco
 	tools/fresh.sh newcomer $(SUITE)
 
 build-tests: prerequisites
-	cargo build --locked --workspace --all-targets
+	$(BUILD_TESTS)
 
 prerequisites:
 	@tools/prerequisites.sh

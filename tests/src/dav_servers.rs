@@ -151,7 +151,7 @@ impl Server {
         until("the server listens", || {
             let ended = child.try_wait().expect("it can be asked");
             let log = || fs::read_to_string(&log).unwrap_or_default();
-            assert!(ended.is_none(), "{maker:?} ended: {}; is it installed (make test-full FILTER=webdav::servers)?", log());
+            assert!(ended.is_none(), "{maker:?} ended: {}; `make test-full` installs it", log());
             TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok().then_some(())
         });
         self.child = Some(child);

@@ -38,7 +38,7 @@ pub(crate) fn run(scenarios: &[String]) -> anyhow::Result<()> {
     system_packages::install(PACKAGES)?;
     nats_server::install(PinnedServer::Newest)?;
     nats_server::install(PinnedServer::OldestSupported)?;
-    workspace::run("cargo", &["build", "--locked", "--workspace", "--all-targets", "--all-features"])?;
+    workspace::run("cargo", &["build", "--locked", "--workspace", "--bins", "--tests", "--all-features"])?;
     let scenarios: Vec<&str> = scenarios.iter().map(String::as_str).collect();
     workspace::run("tools/vm.sh", &scenarios)
 }

@@ -268,7 +268,7 @@ mod tests {
         let (file, link) = (dir.path().join("agent-1"), dir.path().join("agent"));
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        let found = |started_as: &std::path::Path| executable(Some(started_as.into()), Some(file.clone()));
+        let found = |started_as: &Path| executable(Some(started_as.into()), Some(file.clone()));
         assert_eq!(found(&link), Some(link.clone()));
         // Looked up in PATH, or another program's name: the file itself.
         assert_eq!(found("agent".as_ref()), Some(file.clone()));

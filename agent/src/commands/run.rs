@@ -145,19 +145,12 @@ async fn serve(
         let release = forwarder.release();
         engines = engines.after(move || release.wait());
     }
+    let supervise = |name, gate| children.supervise_behind(Some(gate), name, ChildLimits::default());
     let children = Supervisors {
-        engine: children.supervise_behind(Some(engines), "engine", ChildLimits::default()),
-        witness: children.supervise_behind(
-            Some(writer::witness_gate(&settings, &versions)),
-            "witness",
-            ChildLimits::default(),
-        ),
-        companion: children.supervise_behind(
-            Some(versions.supported_gate()),
-            "companion",
-            ChildLimits::default(),
-        ),
-        front: children.supervise_behind(Some(versions.supported_gate()), "front", ChildLimits::default()),
+        engine: supervise("engine", engines),
+        witness: supervise("witness", writer::witness_gate(&settings, &versions)),
+        companion: supervise("companion", versions.supported_gate()),
+        front: supervise("front", versions.supported_gate()),
     };
     let kept = Kept::new(&settings);
     let (ruler, rulings) = watch::channel(Told::default());

@@ -1,5 +1,8 @@
 //! morpheus as a program, with stand-ins for forest-agent (see examples/fake-agent.rs).
 
+// This attribute lets helper functions use `unwrap`, as clippy allows in tests.
+#![cfg(test)]
+
 mod configuration;
 mod interrupted;
 mod kit;

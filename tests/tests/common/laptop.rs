@@ -15,8 +15,8 @@ use serde_json::Value;
 
 /// A laptop with a state directory of its own; dropped, nothing of it runs any more.
 pub(crate) struct Laptop {
-    state: tempfile::TempDir,
-    engine: PathBuf,
+    pub(crate) state: tempfile::TempDir,
+    pub(crate) engine: PathBuf,
 }
 
 impl Laptop {

@@ -3,8 +3,8 @@
 pub(crate) mod chaos;
 pub(crate) mod cloud;
 pub(crate) mod cluster;
-pub(crate) mod failover;
 pub(crate) mod laptop;
 pub(crate) mod schema;
+pub(crate) mod ssh;
 pub(crate) mod store_import;
 pub(crate) mod streams;

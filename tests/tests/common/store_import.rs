@@ -1,19 +1,17 @@
 //! Writes the store of a standalone nats-server, imports it into a forest and compares the contents.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, consumer, object_store, stream};
 use forest_agent::testing::child::Command;
-use forest_tests::client::{Client, existing, make};
-use forest_tests::nats;
+use forest_tests::client::{Client, make};
 use forest_tests::node::{Node, node};
 use forest_tests::running::Running;
-use forest_tests::wait::{moment, until, until_value};
+use forest_tests::wait::{until, until_value};
 use futures::StreamExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -21,10 +19,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
-use crate::common::chaos::rounds;
 use crate::common::cluster::Forest;
 use crate::common::schema::check as check_schema;
-use crate::common::streams::{MESSAGES, compressed};
 
 /// A server as somebody ran it before there was a forest, on the node's store and at its address.
 pub(crate) struct Standalone {

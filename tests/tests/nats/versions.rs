@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use async_nats::jetstream::stream;
-use forest_tests::client::{Client, existing, make, put};
+use forest_tests::client::Client;
 use forest_tests::node::{Node, node};
 use forest_tests::wait::until;
 use forest_tests::{nats, process, programs};

@@ -8,6 +8,7 @@ mod cluster;
 mod hetzner_cloud;
 mod morpheus;
 mod nimsforest;
+mod ssh_forest;
 mod state_files;
 mod webdav;
 

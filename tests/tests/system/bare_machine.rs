@@ -1,22 +1,14 @@
 //! The agent's use of systemd and of the machine id. A mount namespace hides either from the agent.
 
-use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
+use std::io::BufRead as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use forest_tests::bounded;
 use forest_tests::node::{agent_binary, node};
-use forest_tests::running::HANG;
-use forest_tests::wait::{moment, until, until_value};
-use forest_tests::{http, nats, process, programs};
-use rustix::process::Signal;
-use serde_json::Value;
-use sha2::{Digest as _, Sha256};
-
-use crate::common::schema::check;
+use forest_tests::wait::until;
+use forest_tests::{nats, programs};
+use sha2::Digest as _;
 
 /// As in a container: the first agent makes the id that counts instead.
 #[test]

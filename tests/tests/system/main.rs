@@ -24,7 +24,6 @@ mod webdav;
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod common;
 #[path = "../common/webdav/mod.rs"]
-#[expect(dead_code, reason = "other test targets use the rest")]
 mod webdav_common;
 
 // The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.

@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use async_nats::jetstream::stream::Config;
-use forest_tests::client::{Client, put};
-use forest_tests::node::{Node, node};
+use forest_tests::node::node;
 use forest_tests::volume::Volume;
 use forest_tests::wait::until;
 use forest_tests::{nats, process};

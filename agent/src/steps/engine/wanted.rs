@@ -58,8 +58,6 @@ pub(super) struct Run {
     pub(super) note: Option<(String, Phase)>,
     /// It has joined, and others may.
     pub(super) ends_turn: bool,
-    /// It founds a group.
-    pub(super) founds: bool,
     /// It starts after the server that takes routes there.
     pub(super) after: Option<SocketAddr>,
 }
@@ -123,8 +121,7 @@ pub(super) fn wanted(
         let Some(limits) = limits(settings, seen)? else { return Ok(unknown()) };
         let planned = server_plan(settings, server, limits, true, None);
         let application = Some(plan(nimsforest::Lone::Standalone)?);
-        let run =
-            Run { planned, application, limits, note: None, ends_turn: false, founds: false, after: None };
+        let run = Run { planned, application, limits, note: None, ends_turn: false, after: None };
         return Ok(Wanted::Run(Box::new(run)));
     }
     match (&situation.plan.engine, &situation.record) {
@@ -152,8 +149,8 @@ pub(super) fn wanted(
             let is_engine = settings.engine.kind == EngineKind::NatsServer;
             let planned = if is_engine { given(planned)? } else { planned };
             let application = seen.is_active(settings).then(|| plan(nimsforest::Lone::Listen)).transpose()?;
-            let (ends_turn, founds) = (situation.plan.ends_turn, situation.founds());
-            let run = Run { planned, application, limits, note, ends_turn, founds, after: situation.founder };
+            let ends_turn = situation.plan.ends_turn;
+            let run = Run { planned, application, limits, note, ends_turn, after: situation.founder };
             Ok(Wanted::Run(Box::new(run)))
         }
     }

@@ -144,7 +144,7 @@ pub(super) fn add_command(forest: &ForestId, user: &User) -> String {
     match &user.permissions {
         Permissions::Unrestricted => words.push("--unrestricted".to_owned()),
         Permissions::Limited(lists) if *lists == AllowLists::default() => {
-            words.push("--no-publish".to_owned())
+            words.push("--no-publish".to_owned());
         }
         Permissions::Limited(lists) => {
             words.extend(lists.publish.iter().map(|subject| flag("publish", subject.as_str())));

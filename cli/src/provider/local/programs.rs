@@ -94,7 +94,7 @@ async fn find_or_download_server(
     for path in in_path("nats-server", env) {
         match engines::version(&path).await.map(|version| version.require_supported(path.display())) {
             Some(Err(unsupported)) => {
-                not_found = Failure::new(Reason::EngineUnsupported, unsupported.to_string())
+                not_found = Failure::new(Reason::EngineUnsupported, unsupported.to_string());
             }
             // The caller reports a binary that prints no version.
             Some(Ok(())) | None => return Ok(Some(path)),
@@ -158,7 +158,7 @@ mod tests {
         env: &Environment,
     ) -> Result<Programs, Failure> {
         let downloader = ServerDownloader { ui: &Ui::non_interactive(), env, dry_run: false };
-        futures::executor::block_on(super::find(args, engine, count, env, downloader))
+        tokio::runtime::Runtime::new().unwrap().block_on(super::find(args, engine, count, env, downloader))
     }
 
     #[test]

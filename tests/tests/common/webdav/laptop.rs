@@ -2,21 +2,16 @@
 
 use std::process::Command;
 
-use forest_core::registry::{Door as _, SystemClock, UpdateOptions};
-use forest_core::registry::{FsDoor, Limits, Owner, Registry, edit_forest, update};
-use forest_tests::apache::{Apache, PASSWORD, Setup, USER};
+use forest_tests::apache::{Apache, PASSWORD, USER};
 use forest_tests::bounded;
-use forest_tests::nats;
-use forest_tests::node::{built, node};
-use forest_tests::wait::until_value;
-use jiff::Timestamp;
-use serde_json::{Value, json};
+use forest_tests::node::built;
+use serde_json::Value;
 use tempfile::TempDir;
 
 /// A laptop whose configuration names the registry at `path` of `apache`.
 pub(crate) struct Laptop {
-    home: TempDir,
-    certificate: Option<std::path::PathBuf>,
+    pub(crate) home: TempDir,
+    pub(crate) certificate: Option<std::path::PathBuf>,
 }
 
 impl Laptop {

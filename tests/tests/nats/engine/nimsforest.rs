@@ -1,9 +1,7 @@
 //! NimsForest as the agent starts, views and probes it, played by the stand-in.
 
-use std::net::Ipv6Addr;
-
 use forest_agent::testing::child::Command;
-use forest_agent::testing::engine::nimsforest::{Lone, Paths, command, own_ipv6, view};
+use forest_agent::testing::engine::nimsforest::{Paths, command};
 use forest_agent::testing::node::verdict::{jetstream_check, nats_check};
 use forest_core::health::Status;
 use forest_core::reason::Reason;

@@ -1,24 +1,14 @@
 //! Forests that are changed while they serve: shrunk and upgraded.
 
-use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::jetstream::stream;
-use forest_tests::client::{Client, Publisher, make};
-use forest_tests::process::signal;
-use forest_tests::stored::numbers;
-use forest_tests::wait::{moment, until, until_value};
+use forest_tests::client::{Client, Publisher};
 use forest_tests::{http, nats};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-use rustix::process::Signal;
-use serde_json::Value;
 
-use crate::common::chaos::rounds;
 use crate::common::laptop::{Laptop, names};
 use crate::common::schema;
 use crate::common::streams::{MESSAGES, compressed, messages};

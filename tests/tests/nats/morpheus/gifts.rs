@@ -2,16 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Output;
+use std::process::{Command, Output};
 
-use forest_tests::process::signal;
 use forest_tests::traces::files_with;
-use forest_tests::wait::{until, until_value};
+use forest_tests::wait::until;
 use forest_tests::{bounded, process};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::laptop::Laptop;
+use crate::common::schema;
 
 const CANARY: &str = "canary-of-a-caller";
 

@@ -1,17 +1,11 @@
 //! The main commands of morpheus on a local forest.
 
-use std::path::PathBuf;
-use std::process::{Command, Output};
-use std::time::Duration;
+use std::process::Output;
 
-use async_nats::jetstream::stream;
-use forest_tests::bounded::{self, Started};
-use forest_tests::client::{Client, Publisher, make};
-use forest_tests::node::built;
-use forest_tests::process::{self, signal};
-use forest_tests::terminal::Terminal;
-use forest_tests::wait::{random_moment, until, until_value};
-use forest_tests::{http, logs, nats};
+use forest_tests::bounded::{self};
+use forest_tests::client::Client;
+use forest_tests::process::signal;
+use forest_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

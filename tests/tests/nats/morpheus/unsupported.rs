@@ -1,14 +1,6 @@
 //! morpheus refuses a nats-server that is older than the supported range.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-
-use async_nats::jetstream::response::Response;
-use async_nats::jetstream::stream;
 use forest_core::program::Sha256;
-use forest_core::version::{Succession, Version};
-use forest_tests::client::{Client, make};
-use forest_tests::wait::until_value;
 use forest_tests::{bounded, nats};
 use serde_json::{Value, json};
 

@@ -3,17 +3,14 @@
 //! round its seed: `FOREST_CHAOS=long` plays many, `FOREST_CHAOS_SEED` begins at a given one.
 
 use std::collections::HashSet;
-use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
 use forest_tests::stored::numbers;
 use forest_tests::wait::{moment, until};
-use forest_tests::{nats, process, wait};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::process::Signal;
 
 use crate::common::chaos::{Victim, kill, rounds};
 use crate::common::cluster::Forest;

@@ -5,10 +5,8 @@ use std::path::PathBuf;
 
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
-use forest_tests::process::signal;
 use forest_tests::programs::copy;
 use forest_tests::wait::until;
-use rustix::process::Signal;
 
 use crate::common::laptop::kill;
 use crate::common::laptop::{Laptop, names};

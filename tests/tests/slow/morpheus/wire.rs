@@ -11,8 +11,10 @@ use forest_core::secret::Secret;
 use forest_core::secrets::Record;
 use forest_tests::capture::Capture;
 use forest_tests::client::{Client, Publisher, existing, make, put};
+use forest_tests::process::signal;
 use forest_tests::wait::{random_moment, rounds, until};
 use forest_tests::{nats, route};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::laptop::Laptop;

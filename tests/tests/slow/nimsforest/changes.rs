@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::common::failover::{HOSTS, active, power_off, until_whole, until_written_down};
+use super::failover::{HOSTS, active, power_off, until_whole, until_written_down};
 use crate::common::schema;
 
 /// What `forest-agent` on host `n` says to these arguments, and whether it succeeds.

@@ -8,7 +8,7 @@ use forest_tests::process;
 use forest_tests::wait::{random_moment, rounds, until};
 use rustix::process::Signal;
 
-use crate::common::failover::{HOSTS, active, power_off, three, until_whole};
+use super::failover::{HOSTS, active, power_off, three, until_whole};
 
 /// Kills where NimsForest runs by `kill`, `deaths` times; `mend`: what is done there once it runs again somewhere.
 fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&mut Forest, usize)) {

@@ -2,5 +2,7 @@
 
 mod changes;
 mod chaos;
+mod failover;
 mod restarts;
 mod servers;
+mod takeover;

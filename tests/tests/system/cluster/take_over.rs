@@ -1,32 +1,18 @@
 //! The store of a standalone server becomes part of a forest: whole, whatever is killed, or not at all.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ffi::OsStr;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
+use std::path::Path;
 
-use async_nats::jetstream::{Context, consumer, object_store, stream};
-use forest_agent::testing::child::Command;
-use forest_tests::client::{Client, existing, make};
+use async_nats::jetstream::stream;
+use forest_tests::client::{Client, make};
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
-use forest_tests::running::Running;
-use forest_tests::wait::{moment, until, until_value};
+use forest_tests::node::node;
 use futures::StreamExt;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-use rustix::process::Signal;
 use serde_json::Value;
-use tokio::io::AsyncReadExt;
 
-use crate::common::chaos::rounds;
 use crate::common::cluster::Forest;
-use crate::common::schema::check as check_schema;
 use crate::common::store_import::{
-    SMALL, Standalone, WHOLE, config, contents, done, durable, fill, kept, names, node_with_store_of,
-    old_node, refused, take_over, usable, whole,
+    SMALL, Standalone, config, contents, done, kept, names, node_with_store_of, refused, take_over, whole,
 };
 use crate::common::streams::{MESSAGES, compressed};
 
@@ -104,89 +90,6 @@ fn what_cannot_be_carried_over_is_named_and_nothing_is_changed() {
     assert_eq!(now.keys().collect::<Vec<_>>(), ["orders"]);
     assert_eq!(names(&kept(&old)), ["$G", "APP"]);
     assert_eq!(old.stop(), Some(0));
-}
-
-#[test]
-#[ignore = "needs root and system packages: make test-system"]
-fn a_stream_that_the_forest_has_already_is_nobodys_to_replace() {
-    let server = nats::server();
-    let mut forest = Forest::grown(&server, 1);
-    let theirs = Client::connect(&forest.clients());
-    theirs.run(|js| async move {
-        make(&js, config("orders")).await;
-        js.publish("orders.theirs", "theirs".into()).await.unwrap().await.unwrap();
-    });
-    let mut old = node("grove-node-2", &server).registry(forest.registry()).prepare();
-    let running = Standalone::start(&old, &server, "");
-    let client = Client::connect(&[old.client_address()]);
-    client.run(|js| fill(js, SMALL));
-    drop(client);
-    running.stop();
-    old.start();
-    old.until_reason("engine:process", "standalone_store");
-    let message = refused(&old, &[], "take_over_conflict");
-    assert!(message.contains("orders (its last message has the number 1)"), "{message}");
-    let says = |check: &Value| {
-        check["reason"] == "taking_over"
-            && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams are restored"))
-    };
-    until_value("health tells of it", || old.check("nats:jetstream"), says);
-    let told = done(&old, &["--leave-behind", "orders"]);
-    assert_eq!(told["left_behind"], Value::from(vec!["orders"]));
-    theirs.run(|js| async move {
-        let mut orders = js.get_stream("orders").await.unwrap();
-        assert_eq!(orders.info().await.unwrap().state.messages, 1);
-        assert_eq!(orders.get_raw_message(1).await.unwrap().payload, "theirs");
-        usable(js, SMALL).await;
-    });
-    forest.nodes.push(old);
-    forest.until_well();
-    forest.stop();
-}
-
-#[test]
-#[ignore = "needs root and system packages: make test-system"]
-fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_was_written_to() {
-    let server = nats::server();
-    let mut forest = Forest::grown(&server, 1);
-    let theirs = Client::connect(&forest.clients());
-    // In the way of one stream, so that the command ends before all is done.
-    theirs.run(|js| async move {
-        make(&js, config("empty")).await;
-        js.publish("empty.theirs", "theirs".into()).await.unwrap().await.unwrap();
-    });
-    let mut old = node("grove-node-2", &server).registry(forest.registry()).prepare();
-    let running = Standalone::start(&old, &server, "");
-    let client = Client::connect(&[old.client_address()]);
-    client.run(|js| fill(js, SMALL));
-    let before = client.run(contents);
-    drop(client);
-    running.stop();
-    old.start();
-    old.until_reason("engine:process", "standalone_store");
-    refused(&old, &[], "take_over_conflict");
-    let begin_again = || {
-        theirs.run(|js| async move {
-            let orders = existing(&js, "orders").await;
-            orders.delete_consumer("mail").await.unwrap();
-            orders.create_consumer(durable("mail")).await.unwrap();
-        });
-    };
-    begin_again();
-    refused(&old, &[], "take_over_conflict");
-    // Consumers are restored shortly after their stream.
-    until_value("it is restored once more", || theirs.run(contents), |now| now["orders"] == before["orders"]);
-    // What somebody has written to is theirs by now, and so is what they did to its consumers.
-    begin_again();
-    theirs.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });
-    let told = done(&old, &["--leave-behind", "empty"]);
-    assert_eq!(told["left_behind"], Value::from(vec!["empty"]));
-    let now = theirs.run(contents);
-    assert!(now["orders"][0].starts_with("401 messages"), "{now:#?}");
-    assert!(now["orders"][1].starts_with("mail: 0 0 401 pending"), "{now:#?}");
-    forest.nodes.push(old);
-    forest.until_well();
-    forest.stop();
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 mod clients;
 mod forest;
-mod takeover;
 mod view;
 
 use std::fs;

@@ -4,9 +4,12 @@ use forest_tests::apache::Setup;
 
 use crate::webdav_common::contention::contend;
 
+const WRITERS: usize = 4;
+const UPDATES: usize = 10;
+
 /// What excludes is the lease, not what the server makes of conditions.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {
-    contend(Setup { ignores_conditions: true, ..Setup::default() }, WRITERS / 2, UPDATES / 4);
+    contend(Setup { ignores_conditions: true, ..Setup::default() }, WRITERS, UPDATES);
 }

@@ -12,7 +12,6 @@ use jiff::Timestamp;
 use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
 
 use crate::bench::{Bench, elsewhere, mark, marked};
-use crate::every_call::{Start, every_call};
 use crate::webdav_common::dav::Dav;
 
 /// HTTP that falls asleep before one request, for as long as `meanwhile` takes.

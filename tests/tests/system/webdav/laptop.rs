@@ -1,17 +1,13 @@
 //! morpheus as a program, at the registry of a server.
 
-use std::process::Command;
-
 use forest_core::registry::{Door as _, SystemClock, UpdateOptions};
 use forest_core::registry::{FsDoor, Limits, Owner, Registry, edit_forest, update};
-use forest_tests::apache::{Apache, PASSWORD, Setup, USER};
-use forest_tests::bounded;
+use forest_tests::apache::{Apache, PASSWORD, Setup};
 use forest_tests::nats;
-use forest_tests::node::{built, node};
+use forest_tests::node::node;
 use forest_tests::wait::until_value;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::webdav_common::laptop::Laptop;
 

@@ -201,7 +201,6 @@ fn wanted(planned: &Planned) -> Wanted {
         limits: Limits { max_memory: 1, max_file: 1 },
         note: None,
         ends_turn: false,
-        founds: false,
         after: None,
     }))
 }

@@ -33,7 +33,13 @@ fn find(dir: &TempDir, engine: &Engine, architecture: Architecture) -> Result<Su
     let args =
         args::Programs { agent_binary: Some(dir.path().join("forest-agent")), ..args::Programs::default() };
     let downloader = ServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
-    futures::executor::block_on(Supplies::find(&args, engine, wanted(architecture), &env, downloader))
+    tokio::runtime::Runtime::new().unwrap().block_on(Supplies::find(
+        &args,
+        engine,
+        wanted(architecture),
+        &env,
+        downloader,
+    ))
 }
 
 #[test]

@@ -47,13 +47,12 @@ pub(crate) struct Guest {
     image: PathBuf,
     power: Option<Child>,
     alarm: Option<Alarm>,
-    kernel: Vec<String>,
 }
 
 impl Guest {
     pub(super) fn new(n: u8, host: Host, dir: &Path, image: &Path, user_data: &str) -> anyhow::Result<Self> {
         let (dir, image) = (dir.to_owned(), image.to_owned());
-        let this = Self { n, host, dir, image, power: None, alarm: None, kernel: Vec::new() };
+        let this = Self { n, host, dir, image, power: None, alarm: None };
         this.seed(user_data)?;
         Ok(this)
     }
@@ -89,11 +88,6 @@ impl Guest {
         let made =
             run("xorriso", &["-as", "genisoimage", "-quiet", "-o", &iso, "-V", "cidata", "-J", "-r", &seed]);
         made.map(drop)
-    }
-
-    /// Adds a word to the kernel's command line from the next power-on.
-    pub(crate) fn kernel_option(&mut self, option: &str) {
-        self.kernel.push(option.to_owned());
     }
 
     /// Its hostname.
@@ -140,7 +134,6 @@ impl Guest {
                 // On a busy host its own units take longer than the ninety seconds that they have.
                 "systemd.default_timeout_start_sec=600",
             ])
-            .args(&self.kernel)
             .stdin(Stdio::null())
             .stdout(console.try_clone()?)
             .stderr(console)

@@ -17,7 +17,6 @@ pub(crate) mod storage_box;
 
 pub(crate) use guest::{Guest, Host};
 pub(crate) use lab::Lab;
-pub(crate) use storage_box::StorageBox;
 
 use std::process::{Command, Stdio};
 

@@ -1,10 +1,8 @@
 //! Three nodes, of which one runs NimsForest: its process, its host or its cable is taken away.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use forest_agent::testing::nimsforest::claim::ledger::STREAM;
-use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
 use forest_tests::client::put;
 use forest_tests::nimsforest::{Feed, Forest};
 use forest_tests::process;
@@ -12,7 +10,7 @@ use forest_tests::wait::{until, until_value};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::failover::{HOSTS, active, power_off, three, until_whole, until_written_down, works};
+use super::failover::{HOSTS, active, power_off, three, until_whole};
 use crate::common::schema;
 
 /// A claim that nobody could renew for so long goes to another node.
@@ -24,7 +22,7 @@ fn until_stands_by(forest: &Forest, n: usize) {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-full"]
 fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
     let (mut forest, first) = three();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
@@ -64,7 +62,7 @@ fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
 
 /// Its cable is put back after another has taken over, or before.
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-full"]
 fn one_that_is_cut_off_ends_before_another_begins() {
     let (forest, mut first) = three();
     for heals_late in [true, false] {
@@ -90,7 +88,7 @@ fn one_that_is_cut_off_ends_before_another_begins() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-full"]
 fn a_person_moves_it_and_restarts_it_and_nothing_is_lost() {
     let (forest, first) = three();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();

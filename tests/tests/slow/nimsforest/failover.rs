@@ -9,23 +9,23 @@ use forest_tests::process;
 use forest_tests::wait::{until, until_value};
 use rustix::process::Signal;
 
-pub(crate) const HOSTS: [usize; 3] = [1, 2, 3];
+pub(super) const HOSTS: [usize; 3] = [1, 2, 3];
 
 /// Does NimsForest work on host `n` (from 1)?
-pub(crate) fn works(forest: &Forest, n: usize) -> bool {
+pub(super) fn works(forest: &Forest, n: usize) -> bool {
     let health = forest.nodes[n - 1].health();
     health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
 }
 
 /// The host among `hosts` on which it does.
 #[track_caller]
-pub(crate) fn active(forest: &Forest, hosts: &[usize]) -> usize {
+pub(super) fn active(forest: &Forest, hosts: &[usize]) -> usize {
     until("one node runs NimsForest", || hosts.iter().copied().find(|n| works(forest, *n)))
 }
 
 /// Waits until everything has three copies that are current.
 #[track_caller]
-pub(crate) fn until_whole(forest: &Forest, n: usize) {
+pub(super) fn until_whole(forest: &Forest, n: usize) {
     let client = forest.client(n);
     for name in [STREAM, RIVER, HUMUS, SOIL] {
         until_value(
@@ -45,7 +45,7 @@ pub(crate) fn until_whole(forest: &Forest, n: usize) {
 }
 
 /// Kills everything on host `n`, whose packets end at the same moment.
-pub(crate) fn power_off(forest: &mut Forest, n: usize) {
+pub(super) fn power_off(forest: &mut Forest, n: usize) {
     forest.lab.cut(n).unwrap();
     let node = &mut forest.nodes[n - 1];
     node.signal(Signal::KILL);
@@ -56,7 +56,7 @@ pub(crate) fn power_off(forest: &mut Forest, n: usize) {
 /// Waits until the server on host `n`, which had the only copies, has led the group since the others have theirs: of one
 /// that is killed before that messages may be lost (docs/nimsforest.md).
 #[track_caller]
-pub(crate) fn until_written_down(forest: &Forest, n: usize) {
+pub(super) fn until_written_down(forest: &Forest, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");
     until("its server has come to lead the group since", || {
         let text = fs::read_to_string(&log).unwrap();
@@ -67,7 +67,7 @@ pub(crate) fn until_written_down(forest: &Forest, n: usize) {
 }
 
 /// A forest of three, and the host on which NimsForest works.
-pub(crate) fn three() -> (Forest, usize) {
+pub(super) fn three() -> (Forest, usize) {
     let mut forest = Forest::new(HOSTS.len());
     forest.plant();
     let first = active(&forest, &[1]);

@@ -12,7 +12,9 @@ use tokio::time::timeout;
 
 use crate::account::Account;
 use crate::child::Command;
+use crate::engine::program::Versions;
 use crate::fault::Fault;
+use crate::settings::EngineKind;
 
 /// Name of the configuration, in runtime_dir.
 pub const FILE_NAME: &str = "nats-server.conf";
@@ -28,6 +30,7 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 /// # Errors
 /// [`Reason::EngineConfigRefused`] with nats-server's own words, [`Reason::EngineMissing`] or
 /// [`Reason::EngineNotExecutable`] where it cannot be run, [`Reason::EngineUser`] where that user is missing.
+/// [`Reason::EngineUnsupported`] if the server that rejects the configuration is too old.
 pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
     let binary = &command.program;
     let refused = |message| {
@@ -56,6 +59,14 @@ pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
     };
     if output.status.success() {
         return Ok(());
+    }
+    // An old server may reject a valid configuration. Its version is then the cause to report.
+    let program = binary.clone();
+    let version_check = move || Versions::default().supported(&program, EngineKind::NatsServer);
+    if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
+        && fault.reason == Reason::EngineUnsupported
+    {
+        return Err(fault);
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim().trim_start_matches("nats-server: ");

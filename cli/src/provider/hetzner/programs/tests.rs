@@ -112,9 +112,9 @@ fn a_program_too_new_for_the_image_is_refused() {
     let needs = elf::needs(&own).unwrap();
     let glibc = needs.glibc.expect("the test binary links glibc");
     let wanted = |image: &str| Wanted { architecture: needs.architecture, image: image.to_owned() };
-    assert_eq!(check("x", "/x", &own, &wanted("an-image-of-tomorrow")), Ok(()));
+    assert_eq!(check("forest-agent", "/x", &own, &wanted("an-image-of-tomorrow")), Ok(()));
     if elf::glibc_of_image("debian-11").is_some_and(|there| there < glibc) {
-        let err = check("x", "/x", &own, &wanted("debian-11")).unwrap_err();
+        let err = check("forest-agent", "/x", &own, &wanted("debian-11")).unwrap_err();
         assert_eq!(err.reason, Reason::ProgramGlibc);
         assert!(err.message.contains(&format!("needs glibc {glibc}, and debian-11 has 2.31")), "{err}");
     }

@@ -21,7 +21,11 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let home = Home::new();
-        fs::create_dir(home.path().join("bin")).unwrap();
+        let bin = home.path().join("bin");
+        fs::create_dir(&bin).unwrap();
+        // The fake agent starts `sleep` in place of the server.
+        let sleep = ["/usr/bin/sleep", "/bin/sleep"].into_iter().find(|path| fs::exists(path).unwrap());
+        std::os::unix::fs::symlink(sleep.unwrap(), bin.join("sleep")).unwrap();
         Self { home, releases: ReleaseServer::start() }
     }
 

@@ -48,8 +48,8 @@ deny: ## check dependencies for banned crates, licences, sources and (if the dat
 	.tools/cargo-deny-* --locked check bans licenses sources
 	@tools/advisories.sh
 
-tools: ## install the pinned nats-servers into .tools/
-	cargo xtask tools
+tools: build-tests ## install the pinned nats-servers into .tools/
+	target/debug/xtask tools
 
 manual: ## regenerate docs/commands.md from the command lines of both programs
 	$(BUILD_TESTS) --all-features
@@ -59,11 +59,9 @@ book: ## build the documentation in target/book and check its links
 	tools/book.sh
 
 pictures: tools ## regenerate docs/pictures from a real forest (needs root, Chromium and tmux)
-	cargo build --locked --workspace
 	tools/pictures.sh
 
 alerts: tools ## check the Prometheus alert rules against a real forest with injected faults
-	cargo build --locked --workspace
 	tools/alerts.sh
 
 bench: ## run the benchmarks in a release build (BENCH=NAME selects one; FOREST_BEFORE=DIR compares with another build)

@@ -1,6 +1,6 @@
 #!/bin/sh
 # A client of nats-py, by its defaults, stays with a node of NimsForest (played by the stand-in) while its engine is
-# killed again and again: what was acknowledged is in the stream. Run `make tools` and `cargo build` first.
+# killed again and again: what was acknowledged is in the stream. Run `make tools` first.
 set -eu
 cd "$(dirname "$0")/.."
 dir=$(mktemp -d)

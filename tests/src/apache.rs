@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::process;
 use crate::wait::until;
 
-/// The program; `make tools` installs it.
+/// The program; `make test-system` installs it.
 const PROGRAM: &str = "/usr/sbin/apache2";
 const MODULES: &str = "/usr/lib/apache2/modules";
 const PORT: u16 = 8480;

@@ -10,17 +10,17 @@ use rustix::process::{geteuid, umask};
 
 use crate::bounded;
 
-/// Runs the body of a test with umask 0, so that only the programs under test can restrict the modes of their files.
+/// Runs the body of a test that needs umask 0, so that only the programs under test restrict the modes of their files.
+/// The body receives the function that clears the umask, and calls it after it has written its own fixtures.
 ///
 /// The umask belongs to the whole process, so the test binary is started again for this test alone.
 ///
 /// # Panics
 /// If the test fails in that process.
-pub fn with_open_umask(test: impl FnOnce()) {
+pub fn with_own_umask(test: impl FnOnce(fn())) {
     const IS_CHILD: &str = "FOREST_TEST_OPEN_UMASK";
     if std::env::var_os(IS_CHILD).is_some() {
-        umask(Mode::empty());
-        return test();
+        return test(|| _ = umask(Mode::empty()));
     }
     let thread = std::thread::current();
     let name = thread.name().expect("the harness names a thread after its test");

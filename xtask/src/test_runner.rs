@@ -40,6 +40,8 @@ pub(crate) struct TestArgs {
 /// # Errors
 /// Fails if a prerequisite cannot be installed, a filter selects no test, a test fails or the run is interrupted.
 pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
+    // Tests write configuration files, and morpheus rejects one that a umask of 002 leaves writable by the group.
+    forest_core::umask::restrict();
     let mut total = TestReport::default();
     let mut vm_scenarios = args.tier.vm_scenarios().filter(|_| args.filters.is_empty());
     if vm_scenarios.take_if(|_| !vm_runner::IS_SUPPORTED).is_some() {

@@ -51,6 +51,8 @@ pub(crate) fn agent() -> PathBuf {
 
 impl Home {
     pub(crate) fn new() -> Self {
+        // morpheus rejects a configuration file that a umask of 002 leaves writable by the group.
+        forest_core::umask::restrict();
         Self(TempDir::with_prefix("morpheus.").expect("a temporary directory"))
     }
 

@@ -3,7 +3,9 @@
 pub(crate) mod chaos;
 pub(crate) mod cloud;
 pub(crate) mod cluster;
+pub(crate) mod faulty_engine;
 pub(crate) mod laptop;
+pub(crate) mod registrars;
 pub(crate) mod schema;
 pub(crate) mod ssh;
 pub(crate) mod store_import;

@@ -3,42 +3,14 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
 
 use forest_tests::nats;
 use forest_tests::node::{Node, node};
+use forest_tests::process;
 use forest_tests::wait::{until, until_value};
-use forest_tests::{process, programs};
 use rustix::process::Signal;
 
-/// Puts a script in the engine's place: it is asked for its config like nats-server, and then does `body`.
-fn script(path: &Path, body: &str) {
-    // `-t` is the agent's question whether the config is good.
-    let text = format!("#!/bin/sh\nfor arg in \"$@\"; do [ \"$arg\" = -t ] && exit 0; done\n{body}\n");
-    programs::script(path, &text);
-}
-
-/// Puts the real server in the engine's place.
-fn real(path: &Path) {
-    programs::copy(&nats::server(), path);
-}
-
-/// A node whose engine is a file of its own below its directory; `with` prepares the file.
-fn grove(with: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
-    let dir = tempfile::tempdir().unwrap().keep();
-    let engine = dir.join("engine");
-    with(&engine);
-    (node("grove-node-1", &engine).start(), engine)
-}
-
-/// The cause is gone: the same agent brings the node to health.
-fn heals(mut node: Node, engine: &Path, agent: u32) {
-    node.until_pass();
-    assert_eq!(node.agent_pid(), agent);
-    assert_eq!(node.stop(), Some(0));
-    assert_eq!(node.processes(), []);
-    fs::remove_dir_all(engine.parent().unwrap()).unwrap();
-}
+use crate::common::faulty_engine::{grove, heals, real, script};
 
 fn tail(node: &Node) -> String {
     let health = node.health();
@@ -129,27 +101,6 @@ fn ignores_term() {
     real(&engine);
     node.start();
     let agent = node.agent_pid();
-    heals(node, &engine, agent);
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn floods_its_log() {
-    // 100 MB, in lines, and then a server as it should be.
-    let server = nats::server().display().to_string();
-    let body = format!("yes 'the same line over and over' | head -c 100000000\nexec {server} \"$@\"");
-    let (node, engine) = grove(|path| script(path, &body));
-    let agent = node.agent_pid();
-    node.until_reason("engine:process", "engine_log_flood");
-    let rotated = until_value(
-        "the log is bounded",
-        || {
-            let files = fs::read_dir(node.path("state/log")).unwrap();
-            files.map(|entry| entry.unwrap().metadata().unwrap().len()).sum::<u64>()
-        },
-        |bytes| *bytes < 60_000_000,
-    );
-    assert!(rotated > 0);
     heals(node, &engine, agent);
 }
 

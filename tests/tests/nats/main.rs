@@ -7,7 +7,6 @@ mod begin_anew;
 mod corruption;
 mod engine;
 mod engine_faults;
-mod flood;
 mod gifts;
 mod hostile_share;
 mod lifecycle;

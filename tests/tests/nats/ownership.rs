@@ -24,8 +24,9 @@ fn passwords(secrets: &Value) -> Vec<String> {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn nothing_that_is_written_is_open_to_others_whatever_the_umask() {
-    owned::with_open_umask(|| {
+    owned::with_own_umask(|clear_umask| {
         let home = tempfile::tempdir().unwrap();
+        clear_umask();
         let command = |args: &[&str]| {
             let mut command = Command::new(built("morpheus"));
             command.args(args).env("HOME", home.path()).env_remove("MORPHEUS_CONFIG");

@@ -1,97 +1,11 @@
 //! Many registrars on one registry: whole processes, real locks, kill -9.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use forest_tests::bounded::{self, Started};
-use forest_tests::node::agent_binary;
-use forest_tests::wait::random_moment;
+use forest_tests::bounded::{self};
 use serde_json::{Value, json};
 
-/// A directory with a registry and a config for each of many nodes.
-struct Registrars {
-    dir: tempfile::TempDir,
-}
-
-impl Registrars {
-    fn new(nodes: usize) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("share")).unwrap();
-        for n in 1..=nodes {
-            let base = dir.path().display();
-            let config = format!(
-                "forest_id: grove\nnode_id: grove-node-{n}\naddress: fd00::{n:x}\nregistry: {base}/share/registry.json\n\
-                 state_dir: {base}/state-{n}\nruntime_dir: {base}/run-{n}\nnode_info: {base}/info-{n}.json\n"
-            );
-            fs::write(dir.path().join(format!("agent-{n}.yaml")), config).unwrap();
-        }
-        Self { dir }
-    }
-
-    fn registry(&self) -> PathBuf {
-        self.dir.path().join("share/registry.json")
-    }
-
-    fn command(&self, n: usize) -> Command {
-        let mut command = Command::new(agent_binary());
-        command.arg("register").arg("--config").arg(self.dir.path().join(format!("agent-{n}.yaml")));
-        command
-    }
-
-    fn spawn(&self, n: usize) -> Started {
-        Started::new(&mut self.command(n))
-    }
-
-    fn read(&self) -> Value {
-        serde_json::from_str(&fs::read_to_string(self.registry()).unwrap()).unwrap()
-    }
-
-    fn ids(&self) -> Vec<String> {
-        let registry = self.read();
-        let list = registry["nodes"]["grove"].as_array().unwrap().iter();
-        let mut ids: Vec<_> = list.map(|entry| entry["id"].as_str().unwrap().to_owned()).collect();
-        ids.sort();
-        ids
-    }
-}
-
-/// Reads the file all the while: it must be there and parse every time, once it has been there.
-fn poll(path: &Path, stop: &AtomicBool) -> usize {
-    let mut reads = 0;
-    while !stop.load(Ordering::Relaxed) {
-        match fs::read_to_string(path) {
-            Ok(text) => {
-                serde_json::from_str::<Value>(&text).unwrap_or_else(|err| panic!("torn ({err}): {text:?}"));
-                reads += 1;
-            }
-            Err(err) => assert!(reads == 0, "the registry vanished: {err}"),
-        }
-    }
-    reads
-}
-
-fn with_reader<T>(path: &Path, work: impl FnOnce() -> T) -> (T, usize) {
-    let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let reader = scope.spawn(|| poll(path, &stop));
-        // Told to stop also when the work panics: the scope would else wait for ever.
-        let stopper = StopOnDrop(&stop);
-        let result = work();
-        drop(stopper);
-        (result, reader.join().unwrap())
-    })
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
+use crate::common::registrars::{Registrars, with_reader};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
@@ -116,45 +30,6 @@ fn sixty_four_registrars_sixteen_at_a_time_lose_nobody() {
     let again = bounded::output(registrars.command(7).args(["--dry-run", "--json"]));
     let answer: Value = serde_json::from_slice(&again.stdout).unwrap();
     assert_eq!(answer["action"], "none");
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn registrars_killed_at_random_moments_lose_nothing_and_leave_no_lease() {
-    const ROUNDS: usize = 500;
-    const AT_ONCE: usize = 5;
-    let registrars = Registrars::new(ROUNDS);
-    let (finished, _) = with_reader(&registrars.registry(), || {
-        let mut finished = Vec::new();
-        // So long that some finish and some do not, whatever else the machine does.
-        let mut longest = Duration::from_millis(12);
-        for round in 0..ROUNDS / AT_ONCE {
-            let before = finished.len();
-            let range = round * AT_ONCE + 1..=(round + 1) * AT_ONCE;
-            let mut children: Vec<_> = range.map(|n| (n, registrars.spawn(n))).collect();
-            for (n, child) in &mut children {
-                random_moment(longest);
-                if child.kill().success() {
-                    finished.push(format!("grove-node-{n}"));
-                }
-            }
-            longest = match finished.len() - before {
-                0 => (longest * 5 / 4).min(Duration::from_secs(1)),
-                AT_ONCE => longest * 4 / 5,
-                _ => longest,
-            };
-        }
-        finished
-    });
-    // One more takes the lease at once, whoever died with it, and clears up.
-    let output = bounded::output(&mut registrars.command(1));
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let ids = registrars.ids();
-    for id in &finished {
-        assert!(ids.contains(id), "{id} finished and is not in the registry");
-    }
-    assert!(!registrars.dir.path().join("share/.registry.lease").exists());
-    assert!(!finished.is_empty() && finished.len() < ROUNDS, "{} of {ROUNDS} finished", finished.len());
 }
 
 #[test]

@@ -26,9 +26,10 @@ fn grove(sha256: &str) -> Node {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn it_is_fetched_and_runs() {
-    owned::with_open_umask(|| {
+    owned::with_own_umask(|clear_umask| {
         let bytes = fs::read(nats::server()).unwrap();
         let sha256: String = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+        clear_umask();
         let grove = grove(&sha256);
         let health = grove.until_pass();
         for made in ["bin", "jetstream", "run", "share", "state", "node-info.json"] {

@@ -5,9 +5,12 @@
 
 mod ailing;
 mod cluster;
+mod engine_faults;
+mod flood;
 mod hetzner_cloud;
 mod morpheus;
 mod nimsforest;
+mod register;
 mod ssh_forest;
 mod state_files;
 mod webdav;

@@ -1,6 +1,5 @@
 //! The agent's use of systemd and of the machine id. A mount namespace hides either from the agent.
 
-use std::io::BufRead as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -8,7 +7,6 @@ use forest_tests::bounded;
 use forest_tests::node::{agent_binary, node};
 use forest_tests::wait::until;
 use forest_tests::{nats, programs};
-use sha2::Digest as _;
 
 /// As in a container: the first agent makes the id that counts instead.
 #[test]

@@ -11,7 +11,6 @@ use forest_tests::client::{Client, Publisher, Reader, make};
 use forest_tests::nats;
 use forest_tests::stored::numbers;
 use forest_tests::wait::until;
-use futures::StreamExt;
 
 use crate::common::cluster::{Forest, until_went_on};
 use crate::common::streams::{config, raise, take};

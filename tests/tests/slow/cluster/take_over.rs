@@ -9,7 +9,6 @@ use forest_tests::client::{Client, existing, make};
 use forest_tests::nats;
 use forest_tests::node::node;
 use forest_tests::wait::{moment, until_value};
-use futures::StreamExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;

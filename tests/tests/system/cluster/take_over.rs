@@ -7,7 +7,6 @@ use async_nats::jetstream::stream;
 use forest_tests::client::{Client, make};
 use forest_tests::nats;
 use forest_tests::node::node;
-use futures::StreamExt;
 use serde_json::Value;
 
 use crate::common::cluster::Forest;

@@ -20,7 +20,7 @@ impl Ufw {
         let ufw = Self { dir: PathBuf::from("/etc/netns").join(lab.host(n)) };
         fs::create_dir_all(&ufw.dir).unwrap();
         let copied = Command::new("cp").arg("-a").arg("/etc/ufw").arg(ufw.dir.join("ufw")).status().unwrap();
-        assert!(copied.success(), "ufw is needed: make tools");
+        assert!(copied.success(), "ufw is needed: make test-system");
         // The reload puts in place what ufw leaves out of a first start, and adds by itself later.
         for command in [&["--force", "reset"][..], &["--force", "enable"], &["allow", "22/tcp"], &["reload"]]
         {

@@ -59,9 +59,10 @@ fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn what_a_laptop_keeps_of_its_forests_is_its_owners_alone() {
-    owned::with_open_umask(|| {
+    owned::with_own_umask(|clear_umask| {
         let (cloud, laptop) = well();
         let run = with_ssh(&laptop);
+        clear_umask();
         said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
         cloud.register("grove");
         let _ = run(&["logs", "grove"]);

@@ -52,7 +52,9 @@ fn what_a_node_wrote_is_run_by_no_other() {
     let engine = newer_engine(&laptop);
     laptop.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).exits(0);
     let told = fs::read_to_string(laptop.path("ssh.log")).unwrap();
-    assert_eq!(told.matches("--engine-sha256").count(), 2, "{told}");
+    let upgrades =
+        told.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
+    assert_eq!(upgrades.count(), 2, "{told}");
     assert!(!told.contains(EVIL) && !told.contains("--agent"), "{told}");
 
     // New machines, and those that are made anew, are told nothing of it either.

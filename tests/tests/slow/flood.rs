@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 const MEMORY: u64 = 64 << 20;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-full"]
 fn under_a_flood_health_answers_the_engine_comes_back_and_memory_stays_small() {
     // As many descriptors as the unit gives, where that is allowed here, and very few.
     for limit in ["65536 2>/dev/null || ulimit -n $(ulimit -Hn)", "256"] {
@@ -91,7 +91,7 @@ async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-full"]
 fn a_hundred_open_pages_hear_of_a_change_and_hold_up_nothing() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();

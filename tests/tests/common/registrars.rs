@@ -1,0 +1,92 @@
+//! Runs `forest-agent register` for many nodes against one registry file.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use forest_tests::bounded::Started;
+use forest_tests::node::agent_binary;
+use serde_json::Value;
+
+/// A directory with a registry and a config for each of many nodes.
+pub(crate) struct Registrars {
+    pub(crate) dir: tempfile::TempDir,
+}
+
+impl Registrars {
+    pub(crate) fn new(nodes: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("share")).unwrap();
+        for n in 1..=nodes {
+            let base = dir.path().display();
+            let config = format!(
+                "forest_id: grove\nnode_id: grove-node-{n}\naddress: fd00::{n:x}\nregistry: {base}/share/registry.json\n\
+                 state_dir: {base}/state-{n}\nruntime_dir: {base}/run-{n}\nnode_info: {base}/info-{n}.json\n"
+            );
+            fs::write(dir.path().join(format!("agent-{n}.yaml")), config).unwrap();
+        }
+        Self { dir }
+    }
+
+    pub(crate) fn registry(&self) -> PathBuf {
+        self.dir.path().join("share/registry.json")
+    }
+
+    pub(crate) fn command(&self, n: usize) -> Command {
+        let mut command = Command::new(agent_binary());
+        command.arg("register").arg("--config").arg(self.dir.path().join(format!("agent-{n}.yaml")));
+        command
+    }
+
+    pub(crate) fn spawn(&self, n: usize) -> Started {
+        Started::new(&mut self.command(n))
+    }
+
+    pub(crate) fn read(&self) -> Value {
+        serde_json::from_str(&fs::read_to_string(self.registry()).unwrap()).unwrap()
+    }
+
+    pub(crate) fn ids(&self) -> Vec<String> {
+        let registry = self.read();
+        let list = registry["nodes"]["grove"].as_array().unwrap().iter();
+        let mut ids: Vec<_> = list.map(|entry| entry["id"].as_str().unwrap().to_owned()).collect();
+        ids.sort();
+        ids
+    }
+}
+
+/// Reads the file all the while: it must be there and parse every time, once it has been there.
+fn poll(path: &Path, stop: &AtomicBool) -> usize {
+    let mut reads = 0;
+    while !stop.load(Ordering::Relaxed) {
+        match fs::read_to_string(path) {
+            Ok(text) => {
+                serde_json::from_str::<Value>(&text).unwrap_or_else(|err| panic!("torn ({err}): {text:?}"));
+                reads += 1;
+            }
+            Err(err) => assert!(reads == 0, "the registry vanished: {err}"),
+        }
+    }
+    reads
+}
+
+pub(crate) fn with_reader<T>(path: &Path, work: impl FnOnce() -> T) -> (T, usize) {
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| poll(path, &stop));
+        // Told to stop also when the work panics: the scope would else wait for ever.
+        let stopper = StopOnDrop(&stop);
+        let result = work();
+        drop(stopper);
+        (result, reader.join().unwrap())
+    })
+}
+
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}

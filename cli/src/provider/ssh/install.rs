@@ -212,6 +212,7 @@ mod tests {
         let text = "registry: { type: storagebox, url: 'https://u1.example.org/m/registry.json', username: u1, \
                     password: secret, storagebox_host: u1.example.org }";
         std::fs::write(&config, text).unwrap();
+        std::fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         std::fs::write(home.path().join("ssh"), "").unwrap();
         let path = home.path().to_str().unwrap();
         let machines =

@@ -1,4 +1,4 @@
-//! libFuzzer on one of the readers, the one that `FOREST_FUZZ` names: `make fuzz`.
+//! The libFuzzer entry point. It fuzzes the parser that `FOREST_FUZZ` names. Run it with `make fuzz`.
 
 #![no_main]
 

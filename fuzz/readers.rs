@@ -1,6 +1,7 @@
-//! The readers of what others can write, as functions of bytes: each must come to an end, soon and in little memory,
-//! whatever it is given. `cli/tests/fuzz.rs` runs them on the corpus beside this file, `make fuzz` on whatever libFuzzer
-//! makes of it.
+//! Fuzz targets for the parsers of untrusted input. Each must finish quickly and in little memory for any bytes.
+//!
+//! `cli/tests/fuzz.rs` runs them on the corpus next to this file, and `make fuzz` runs them on libFuzzer's mutations of
+//! it.
 
 use std::path::Path;
 
@@ -12,10 +13,10 @@ use morpheus::testing::environment::Environment;
 use morpheus::testing::webdav::propfind;
 use url::Url;
 
-/// Reads bytes; panics where what comes of them is wrong.
+/// A fuzz target. It parses the bytes and panics if an invariant is violated.
 pub(crate) type Read = fn(&[u8]);
 
-/// All of them, by the names of their folders in the corpus.
+/// All targets, keyed by the name of their corpus directory.
 pub(crate) const ALL: &[(&str, Read)] = &[
     ("registry", registry),
     ("secrets", secrets),
@@ -28,7 +29,7 @@ fn ids() -> (ForestId, NodeId) {
     ("grove".parse().expect("an id"), "grove-node-1".parse().expect("an id"))
 }
 
-/// registry.json, its last good copy and the copies of corrupt ones.
+/// Fuzzes the parser of registry.json and its copies.
 fn registry(bytes: &[u8]) {
     let Ok(registry) = Registry::parse(bytes) else { return };
     let (forest, node) = ids();
@@ -40,7 +41,7 @@ fn registry(bytes: &[u8]) {
     same(&registry, &registry.render());
 }
 
-/// secrets/FOREST.json.
+/// Fuzzes the parser of the cluster record, `secrets/FOREST.json`.
 fn secrets(bytes: &[u8]) {
     let Ok(secrets) = Secrets::parse(bytes) else { return };
     let (_, node) = ids();
@@ -48,19 +49,19 @@ fn secrets(bytes: &[u8]) {
     for next in
         [secrets.take_witness(&node), secrets.begin_rotation(None, now), secrets.begin_leaving(&node, now)]
     {
-        // None of them may be refused by the next reader.
+        // Every change must yield a valid record.
         assert!(next.is_none_or(|next| next.record().is_some()));
     }
     let _ = secrets.witnesses(["a", "b"]).take(100).count();
     same(&secrets, &secrets.render());
 }
 
-/// Who holds the registry's lease.
+/// Fuzzes the parser of the lease holder's record.
 fn lease(bytes: &[u8]) {
     assert!(Holder::read(bytes).to_string().len() < 32 << 10);
 }
 
-/// config.yaml; agent.yaml goes through the same reader.
+/// Fuzzes the parser of config.yaml. agent.yaml uses the same YAML reader.
 fn config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Err(err) = Config::parse(text, Path::new("config.yaml"), &Environment::default()) {
@@ -68,16 +69,16 @@ fn config(bytes: &[u8]) {
     }
 }
 
-/// A WebDAV server's listing.
+/// Fuzzes the parser of WebDAV directory listings.
 fn listing(bytes: &[u8]) {
     let url = Url::parse("https://host/a%20b/").expect("a URL");
     let _ = propfind::modified(bytes, &url);
     let _ = propfind::names(bytes, &url);
 }
 
-/// What is written is read as it was.
+/// Asserts that the rendered `text` parses back to `document`.
 fn same<D: Document + PartialEq>(document: &D, text: &str) {
-    // Laid out it may be longer than what is read.
+    // Pretty-printing may push the text over the size limit, so a parse error is allowed.
     if let Ok(read) = D::parse(text.as_bytes()) {
         assert!(read == *document, "it is another once it was written");
     }

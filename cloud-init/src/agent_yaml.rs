@@ -1,11 +1,11 @@
-//! agent.yaml of a new machine: what it cannot know by itself; everything else is the agent's default.
+//! Renders agent.yaml for a new machine. It sets only the values that the agent cannot determine itself.
 
 use forest_core::agent_yaml::{AgentYaml, Engine, Share};
 use forest_core::yaml::WriteError;
 
 use crate::plan::UserData;
 
-/// The text of agent.yaml.
+/// Returns the content of agent.yaml.
 pub(crate) fn render(plan: &UserData) -> Result<String, WriteError> {
     let engine = Engine::new(plan.engine.kind).given(&plan.gifts.secrets, &plan.gifts.files);
     let engine = Engine { download: plan.engine.download.clone(), ..engine };

@@ -1,14 +1,14 @@
-//! The file that tells curl what to fetch. It keeps the password out of the argument list, which every process of
-//! a machine can read.
+//! Renders the curl config file that downloads the agent. Using a file keeps the password out of the argument list,
+//! which every process on the machine can read.
 
 use forest_core::secret::Secret;
 
 use crate::plan::UserData;
 
-/// What curl says on stderr where it fails, and only there: the URL, which its own message leaves out.
+/// A `write-out` format that prints the URL to stderr on failure, because curl's own message omits it.
 const COMPLAINT: &str = r"%{onerror}%{stderr}forest-agent was not fetched from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
 
-/// The text of curl's config file.
+/// Returns the content of the curl config file.
 pub(crate) fn config(plan: &UserData) -> Secret {
     let (url, share) = (quoted(&[plan.agent.download.url.as_str()]), &plan.share);
     let login = quoted(&[&share.username, ":", share.password.expose()]);
@@ -17,9 +17,9 @@ pub(crate) fn config(plan: &UserData) -> Secret {
     [["url = ", url.expose(), "\n"], user, rest].concat().concat().into()
 }
 
-/// In curl's quotes only a backslash and a quote are special, and a line must not end.
+/// Concatenates and quotes `parts` for curl, escaping backslashes, quotes, tabs and line breaks.
 fn quoted(parts: &[&str]) -> Secret {
-    // Room for the escape of every character: a text that grows leaves copies behind.
+    // Reserve room to escape every character, because growing the string would leave copies of the secret in memory.
     let mut text = String::with_capacity(2 * parts.iter().map(|part| part.len()).sum::<usize>() + 2);
     text.push('"');
     for c in parts.iter().flat_map(|part| part.chars()) {

@@ -1,4 +1,4 @@
-//! The cloud-config itself: files with the values, and commands that are the same for every machine.
+//! Renders the cloud-config document: files that contain the values, and commands that are identical on every machine.
 
 use forest_core::agent_yaml::SHARE_PASSWORD;
 use forest_core::secret::Secret;
@@ -10,16 +10,17 @@ use crate::plan::{RenderError, UserData};
 use crate::{agent_yaml, curl};
 
 const AGENT_YAML: &str = "/etc/morpheus/agent.yaml";
-/// Gone with the next boot: nobody needs them after the first.
+/// This file and the checksum are in /run, because they are needed only during the first boot.
 const CURL_CONFIG: &str = "/run/forest-plant/agent.curl";
 const CHECKSUM: &str = "/run/forest-plant/agent.sha256";
-/// Beside its final place, because it is moved there. /run may be mounted noexec and is small.
+/// The download path. It is next to the final path, because the file is moved there, and /run is small and may be
+/// mounted noexec.
 const FETCHED: &str = "/usr/local/bin/forest-agent.new";
 const AGENT: &str = "/usr/local/bin/forest-agent";
 const HEAD: &str =
     "#cloud-config\n# Puts forest-agent on this machine and starts it; the agent does the rest.\n";
 
-/// What cloud-init runs, in order, as one script of `sh`; the first line lets the first failure end it.
+/// The commands that cloud-init runs as one `sh` script. `set -e` stops the script at the first failure.
 const COMMANDS: [&[&str]; 7] = [
     &["set", "-e"],
     &[
@@ -44,7 +45,7 @@ const COMMANDS: [&[&str]; 7] = [
     &["chmod", "0755", FETCHED],
     &["mv", FETCHED, AGENT],
     &[AGENT, "install"],
-    // The console and cloud-init's log end with how the node is.
+    // Print the node's status at the end of the console output and the cloud-init log.
     &[AGENT, "status", "--wait", "60s"],
 ];
 
@@ -61,7 +62,8 @@ struct File<'a> {
     content: Content<'a>,
 }
 
-/// Never a plain scalar: cloud-init's YAML is 1.1, which takes `yes` and `2026-11-22` for something else.
+/// File content, always quoted or a block scalar. cloud-init uses YAML 1.1, which would parse a plain `yes` or
+/// `2026-11-22` as another type.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Content<'a> {
@@ -69,7 +71,7 @@ enum Content<'a> {
     Word(DoubleQuoted<&'a str>),
 }
 
-/// The user-data of `plan`.
+/// Renders the user data for `plan`.
 pub(crate) fn render(plan: &UserData) -> Result<Secret, RenderError> {
     let file = |path, content| File { path, permissions: DoubleQuoted("0600"), content };
     let lines = |text| Content::Lines(LitStr(text));

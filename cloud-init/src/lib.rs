@@ -1,12 +1,12 @@
-//! The user-data that plants forest-agent on a new machine: built from types, pure text, no I/O.
+//! Renders the cloud-init user data that installs forest-agent on a new machine. The crate does no I/O.
 //!
-//! cloud-init does one thing: it puts the agent there and starts it. It writes the agent's settings and the
-//! share's password, fetches the agent with curl, compares its SHA-256 before anything of it is executed, and calls
-//! `forest-agent install`. Nothing is installed from a distribution. What goes wrong ends the script, so that
-//! cloud-init itself says so, on the console too.
+//! cloud-init only installs and starts the agent. It writes the agent's configuration and the share's password,
+//! downloads the agent with curl, verifies its SHA-256 before executing it, and runs `forest-agent install`. No
+//! distribution packages are installed. Any failure stops the script, so that cloud-init reports it, including on the
+//! console.
 //!
-//! Promises: no value reaches a command line or a shell, only files that cloud-init writes, those with a secret
-//! with mode 0600; any text survives the way through YAML unharmed, or is refused by name before.
+//! Values never appear on a command line or in a shell script. They appear only in files that cloud-init writes, with
+//! mode 0600. Every value either survives YAML encoding unchanged or is rejected with an error that names the field.
 
 mod agent_yaml;
 mod curl;

@@ -1,4 +1,5 @@
-//! What a node's user-data is made from, checked so that a new machine never meets a value which it cannot use.
+//! The inputs of a node's user data. They are validated, so that a new machine never receives a value that it cannot
+//! use.
 
 use forest_core::agent_yaml::File;
 use forest_core::id::{ForestId, NodeId};
@@ -9,29 +10,29 @@ use url::Url;
 
 use crate::document;
 
-/// The longest password that cifs takes, in bytes.
+/// Maximum length of a CIFS password, in bytes.
 const LONGEST_PASSWORD: usize = 512;
-/// What providers take, in characters.
+/// Maximum length of user data that providers accept, in characters.
 const LONGEST_USER_DATA: usize = 32_768;
 
-/// Everything that a new machine has to be told.
+/// The inputs for the user data of a new machine.
 #[derive(Debug, Clone)]
 pub struct UserData {
-    /// Its forest.
+    /// The forest id.
     pub forest: ForestId,
-    /// Its own name.
+    /// The node id.
     pub node: NodeId,
-    /// The share with the registry.
+    /// The share that contains the registry.
     pub share: Share,
-    /// Where the agent comes from.
+    /// Download source of the agent.
     pub agent: Fetch,
-    /// What the agent is to run.
+    /// The engine that the agent runs.
     pub engine: Engine,
-    /// The nats-server of the witness, where the engine is none itself.
+    /// Download source of the witness's nats-server, if the engine is not nats-server itself.
     pub witness: Option<Download>,
-    /// What the engine is given.
+    /// The engine's launch options.
     pub gifts: Gifts,
-    /// Is the engine's monitoring for the forest's own nodes alone?
+    /// Whether only the forest's nodes may reach the engine's monitoring port.
     pub monitoring_closed: bool,
 }
 
@@ -42,58 +43,60 @@ pub struct Share {
     pub source: String,
     /// SMB user.
     pub username: String,
-    /// Its password.
+    /// The SMB password.
     pub password: Secret,
 }
 
-/// The agent's executable.
+/// Download source of the agent binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// Where, by https, and what.
+    /// The HTTPS URL and the digest.
     pub download: Download,
-    /// Is it the share's other door, which asks for the share's user and password? They are sent nowhere else.
+    /// Whether the URL is the share's HTTPS endpoint, which requires the share's user and password. They are sent to no
+    /// other URL.
     pub login: bool,
 }
 
-/// What carries NATS.
+/// The engine, which provides the NATS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Engine {
-    /// Which program.
+    /// The kind of engine.
     pub kind: EngineKind,
-    /// Where the agent gets it from; `None`: the image has it.
+    /// Download source of the engine, or `None` if the machine image includes it.
     pub download: Option<Download>,
 }
 
-/// What the engine is given, by name alone: the values are on the share.
+/// The engine's launch options. These are only references, and the values are on the share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gifts {
-    /// Variables among the forest's secrets.
+    /// Names of environment variables whose values come from the forest's secrets.
     pub secrets: Vec<String>,
-    /// Files of NimsForest.
+    /// NimsForest's configuration files.
     pub files: Vec<File>,
 }
 
-/// Why there is no user-data. No message shows the value: it may be, or hold, a secret.
+/// Error returned when the user data cannot be rendered. Messages never show the value, because it may contain a
+/// secret.
 #[derive(Debug, thiserror::Error)]
 pub enum RenderError {
-    /// The password, as the agent would refuse it.
+    /// The agent would reject the share's password.
     #[error("the share's password {0}")]
     Password(&'static str),
-    /// The user name, as the kernel or HTTP would misread it.
+    /// The share's user name cannot be used in a mount option or in HTTP authentication.
     #[error("the share's user name {0}")]
     Username(&'static str),
-    /// The share's source.
+    /// The share's source is invalid.
     #[error("the share's source {0}")]
     Source(&'static str),
-    /// A URL to fetch from.
+    /// A download URL is invalid.
     #[error("the URL of the {what} {problem}")]
     Url {
-        /// Of what.
+        /// The binary that the URL is for.
         what: &'static str,
-        /// What about it.
+        /// The problem with the URL.
         problem: &'static str,
     },
-    /// Longer than providers take.
+    /// The user data has this many characters, which exceeds the providers' limit.
     #[error("the user-data is {0} characters long, and {LONGEST_USER_DATA} are the most")]
     TooLong(usize),
     /// The YAML could not be written.
@@ -102,10 +105,10 @@ pub enum RenderError {
 }
 
 impl UserData {
-    /// The text for the provider. It bears the password: whoever holds it keeps it secret.
+    /// Renders the user data. The result contains the share's password and must be kept secret.
     ///
     /// # Errors
-    /// [`RenderError`] where a value could not be used by the machine as it is.
+    /// Returns [`RenderError`] if the machine could not use one of the values, or if the result is too long.
     pub fn render(&self) -> Result<Secret, RenderError> {
         password(self.share.password.expose())?;
         username(&self.share.username)?;
@@ -160,7 +163,7 @@ fn source(text: &str) -> Result<(), RenderError> {
     Err(RenderError::Source(problem))
 }
 
-/// The agent is what checks everything else: it comes by https.
+/// Requires HTTPS for the agent's URL, because the agent verifies everything else.
 fn https(url: &Url) -> Result<(), RenderError> {
     if url.scheme() != "https" {
         return Err(RenderError::Url { what: "agent", problem: "is not https" });

@@ -1,5 +1,7 @@
-//! A node's address: canonical text, so that comparison by string (which NimsForest does) is comparison by
-//! value, and its class, which decides what `address: auto` takes.
+//! Node addresses and their classes.
+//!
+//! An address has one canonical text form, so comparing strings (as NimsForest does) is the same as comparing values.
+//! The class determines which address `address: auto` selects.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,29 +9,29 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An IP address in its one canonical spelling (RFC 5952 for IPv6; a mapped IPv4 is an IPv4).
+/// An IP address in canonical form: RFC 5952 for IPv6, and plain IPv4 for an IPv4-mapped address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(IpAddr);
 
-/// Why a text is not an address a node can have.
+/// Error returned for a string that is not a valid node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// Not an IP address; `hint` says what it looks like.
+    /// The string is not an IP address.
     #[error("`{text}` is not an IP address{hint}")]
     Syntax {
-        /// The text as given.
+        /// The rejected input.
         text: String,
-        /// Empty, or what to change.
+        /// A suggested correction, or an empty string.
         hint: &'static str,
     },
-    /// An address that names no host: unspecified, multicast or broadcast.
+    /// The address does not identify a host, because it is unspecified, multicast or broadcast.
     #[error("`{0}` is {1}, not the address of a node")]
     NoHost(IpAddr, &'static str),
 }
 
-/// Where an address can be reached from. The order is the order of preference of `address: auto`, among addresses of
-/// one interface.
+/// The scope from which an address is reachable. Among the addresses of one interface, `address: auto` prefers earlier
+/// variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     /// Global unicast IPv6.
@@ -38,16 +40,17 @@ pub enum Class {
     UniqueLocalV6,
     /// Public IPv4.
     PublicV4,
-    /// Private IPv4: RFC 1918, shared address space (`100.64.0.0/10`), and what translators and benchmarks use.
+    /// Private IPv4: RFC 1918, shared address space (`100.64.0.0/10`), and the ranges for translators and benchmarks.
     PrivateV4,
-    /// Of one link or site only (`fec0::/10`, which user networks of emulators still hand out); taken only if given.
+    /// Link-local or site-local (`fec0::/10`, which the user-mode networks of emulators still assign). Used only if
+    /// configured explicitly.
     LinkLocal,
-    /// Of this host only; taken only if given.
+    /// Loopback. Used only if configured explicitly.
     Loopback,
 }
 
 impl Class {
-    /// In words, as `check` has them.
+    /// Returns the description that `check` prints.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -62,13 +65,13 @@ impl Class {
 }
 
 impl Address {
-    /// The address as a std type.
+    /// Returns the address as an `IpAddr`.
     #[must_use]
     pub fn ip(self) -> IpAddr {
         self.0
     }
 
-    /// Where it can be reached from.
+    /// Returns the scope from which the address is reachable.
     #[must_use]
     pub fn class(self) -> Class {
         match self.0 {
@@ -77,7 +80,7 @@ impl Address {
         }
     }
 
-    /// `host:port` as URLs and dialers want it: an IPv6 address in brackets.
+    /// Returns `host:port`, with an IPv6 address in brackets.
     #[must_use]
     pub fn with_port(self, port: u16) -> String {
         std::net::SocketAddr::new(self.0, port).to_string()
@@ -178,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn one_spelling_for_one_address() {
+    fn address_is_displayed_in_canonical_form() {
         assert_eq!(address("2A01:04f8:0000::0001").to_string(), "2a01:4f8::1");
         assert_eq!(address("::ffff:203.0.113.7").to_string(), "203.0.113.7");
         assert_eq!(address("fd00::2").with_port(8223), "[fd00::2]:8223");
     }
 
     #[test]
-    fn classes() {
+    fn address_class_follows_the_ip_range() {
         for (text, class) in [
             ("2a01:4f8::1", Class::GlobalV6),
             ("fd00::2", Class::UniqueLocalV6),
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_host_is_refused_in_words() {
+    fn invalid_address_is_rejected_with_an_explanation() {
         for (text, part) in [
             ("0.0.0.0", "unspecified"),
             ("::", "unspecified"),
@@ -226,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_and_value_agree(bits in any::<u128>()) {
+        fn address_round_trips_through_its_string_form(bits in any::<u128>()) {
             if let Ok(address) = Address::try_from(IpAddr::from(Ipv6Addr::from(bits))) {
                 prop_assert_eq!(address.to_string().parse::<Address>(), Ok(address));
             }

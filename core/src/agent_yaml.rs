@@ -1,5 +1,6 @@
-//! agent.yaml, the one file that tells an agent what it is to be: its mappings, for those who write it, and their
-//! keys, for the agent, which reads it with [`crate::yaml::Table`].
+//! The schema of agent.yaml, the agent's only configuration file.
+//!
+//! Programs that write the file use the structs. The agent uses the key lists to read it with [`crate::yaml::Table`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,10 +13,10 @@ use crate::id::{ForestId, NodeId};
 use crate::program::{Download, EngineKind, Sha256};
 use crate::yaml::{Vocabulary, WriteError, write};
 
-/// Where the agent looks for the share's password by default.
+/// Default path of the file that contains the share's password.
 pub const SHARE_PASSWORD: &str = "/etc/morpheus/storagebox.password";
 
-/// Every key there is.
+/// All valid keys of agent.yaml.
 pub const VOCABULARY: Vocabulary = Vocabulary {
     tables: &[
         ("", AgentYaml::KEYS),
@@ -41,7 +42,7 @@ fn instead(key: &str) -> Option<&'static str> {
         .then_some("put the password into a file of its own, mode 0600, and name that in share.password_file")
 }
 
-/// A mapping of the file; what is `None` is left out, and the agent takes its default.
+/// Defines one mapping of the file. A `None` field is omitted, so the agent uses its default.
 macro_rules! mapping {
     ($(#[$about:meta])* $name:ident { $($(#[$said:meta])* $key:ident: $value:ty,)* }) => {
         $(#[$about])*
@@ -51,13 +52,13 @@ macro_rules! mapping {
         }
 
         impl $name {
-            /// Its keys.
+            /// The keys of this mapping.
             pub(crate) const KEYS: &'static [&'static str] = &[$(stringify!($key)),*];
         }
     };
 }
 
-/// Is it an `Option` that has nothing?
+/// Returns whether `value` serializes to null.
 fn is_none(value: &impl Serialize) -> bool {
     serde_json::to_value(value).is_ok_and(|value| value.is_null())
 }
@@ -73,37 +74,37 @@ fn a_line_each<S: Serializer>(files: &Option<Vec<File>>, to: S) -> Result<S::Ok,
 }
 
 mapping! {
-    /// The whole file.
+    /// The top level of agent.yaml.
     AgentYaml {
-        /// The forest.
+        /// The id of the node's forest.
         forest_id: ForestId,
-        /// The node, and its server's name.
+        /// The node id, which is also the NATS server name.
         node_id: NodeId,
-        /// Its address; absent: the best of the machine's.
+        /// The node's address. If absent, the agent selects the machine's best address.
         address: Option<IpAddr>,
         /// The path of registry.json.
         registry: Option<PathBuf>,
-        /// How often everything is looked at, like `5s`.
+        /// Interval between reconcile passes, such as `5s`.
         poll_interval: Option<&'static str>,
-        /// How long an engine may be silent, like `60s`.
+        /// Time without a response after which the engine counts as hung, such as `60s`.
         hung_after: Option<&'static str>,
-        /// How long the certificate of this node's servers is good for, like `2160h`.
+        /// Validity period of the certificate of this node's servers, such as `2160h`.
         certificate_lifetime: Option<&'static str>,
-        /// The share to mount; absent: the registry lies in a plain directory.
+        /// The share to mount. If absent, the registry is in a plain directory.
         share: Option<Share>,
-        /// The program with the NATS server.
+        /// The engine: the process that provides the NATS server.
         engine: Option<Engine>,
-        /// The second small server of a forest below three nodes.
+        /// The witness: a small second server for forests with fewer than three nodes.
         witness: Option<Witness>,
-        /// Where the node listens.
+        /// The node's listen addresses.
         listen: Option<Listen>,
-        /// Where clients from outside are taken.
+        /// Listen addresses of the ingress server for external clients.
         outside: Option<ServerListen>,
-        /// The machine's own firewall.
+        /// Host firewall settings.
         firewall: Option<Firewall>,
-        /// Kept over reboots.
+        /// Directory for state that survives a reboot.
         state_dir: Option<PathBuf>,
-        /// Kept until the next boot.
+        /// Directory for state that lasts until the next boot.
         runtime_dir: Option<PathBuf>,
         /// The path of node-info.json.
         node_info: Option<PathBuf>,
@@ -111,15 +112,15 @@ mapping! {
 }
 
 mapping! {
-    /// `share`
+    /// The `share` section.
     Share {
-        /// `//host/share/directory`
+        /// The share's location, as `//host/share/directory`.
         source: String,
-        /// Where it is mounted.
+        /// The directory on which the share is mounted.
         mountpoint: Option<PathBuf>,
         /// The SMB user.
         username: String,
-        /// The file with the password.
+        /// Path of the file that contains the SMB password.
         password_file: Option<PathBuf>,
         /// Mount options.
         options: Option<Vec<String>>,
@@ -127,107 +128,107 @@ mapping! {
 }
 
 mapping! {
-    /// `engine`
+    /// The `engine` section.
     Engine {
-        /// Which program.
+        /// The kind of engine.
         kind: EngineKind,
-        /// Its executable.
+        /// Path of the engine binary.
         binary: Option<PathBuf>,
-        /// Where that is fetched from.
+        /// Download source of the engine binary.
         #[serde(serialize_with = "on_one_line")]
         download: Option<Download>,
-        /// The nats-server in NimsForest's place.
+        /// The standby nats-server, which runs while NimsForest is not active on this node.
         server: Option<Server>,
-        /// JetStream's directory.
+        /// The JetStream store directory.
         data_dir: Option<PathBuf>,
-        /// Who runs it.
+        /// The user that the engine runs as.
         user: Option<String>,
-        /// Variables.
+        /// Environment variables for the engine.
         env: Option<BTreeMap<String, String>>,
-        /// A file of variables.
+        /// Path of a file with more environment variables.
         env_file: Option<PathBuf>,
-        /// Names of variables among the forest's secrets.
+        /// Names of environment variables whose values come from the forest's secrets.
         secrets: Option<Vec<String>>,
-        /// Arguments.
+        /// Command-line arguments for the engine.
         args: Option<Vec<String>>,
-        /// forest.yaml, and what it names.
+        /// NimsForest's forest.yaml and the files that it references.
         #[serde(serialize_with = "a_line_each")]
         files: Option<Vec<File>>,
     }
 }
 
 mapping! {
-    /// One of `engine.files`, never without its digest.
+    /// An item of `engine.files`. The digest is mandatory.
     File {
-        /// Where it goes, relative to forest.yaml.
+        /// Destination path, relative to the directory of forest.yaml.
         path: PathBuf,
-        /// Where it is copied from.
+        /// Path from which the file is copied.
         source: PathBuf,
-        /// Of the whole.
+        /// SHA-256 digest of the file.
         sha256: Sha256,
     }
 }
 
 mapping! {
-    /// `engine.server`
+    /// The `engine.server` section, which configures the standby nats-server.
     Server {
-        /// Its executable.
+        /// Path of the standby server's binary.
         binary: Option<PathBuf>,
-        /// Where that is fetched from.
+        /// Download source of the standby server's binary.
         #[serde(serialize_with = "on_one_line")]
         download: Option<Download>,
     }
 }
 
 mapping! {
-    /// `witness`
+    /// The `witness` section.
     Witness {
-        /// Its executable.
+        /// Path of the witness binary.
         binary: Option<PathBuf>,
-        /// Where that is fetched from.
+        /// Download source of the witness binary.
         #[serde(serialize_with = "on_one_line")]
         download: Option<Download>,
-        /// Where it listens.
+        /// Listen addresses of the witness.
         listen: Option<ServerListen>,
     }
 }
 
 mapping! {
-    /// `witness.listen` and `outside`: a server beside the engine.
+    /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
     ServerListen {
-        /// Clients.
+        /// Address for client connections.
         client: SocketAddr,
-        /// Routes.
+        /// Address for routes.
         cluster: SocketAddr,
     }
 }
 
 mapping! {
-    /// `listen`
+    /// The `listen` section.
     Listen {
-        /// Clients.
+        /// Address for NATS client connections.
         client: Option<SocketAddr>,
-        /// Routes.
+        /// Address for NATS routes.
         cluster: Option<SocketAddr>,
-        /// The engine's monitoring.
+        /// Address of the engine's monitoring endpoint.
         monitor: Option<SocketAddr>,
-        /// The agent's own HTTP.
+        /// Address of the agent's HTTP server.
         health: Option<SocketAddr>,
     }
 }
 
 mapping! {
-    /// `firewall`
+    /// The `firewall` section.
     Firewall {
-        /// May the agent write rules?
+        /// Whether the agent may write firewall rules.
         manage: Option<bool>,
-        /// `any`, `peers`, addresses and networks.
+        /// Sources that may reach monitoring. Each item is `any`, `peers`, an address or a network.
         monitoring_from: Option<Vec<String>>,
     }
 }
 
 impl AgentYaml {
-    /// A node that takes the default of everything.
+    /// Creates a configuration that uses the default for every optional key.
     #[must_use]
     pub fn new(forest_id: ForestId, node_id: NodeId) -> Self {
         Self {
@@ -250,7 +251,8 @@ impl AgentYaml {
         }
     }
 
-    /// The same with these programs; `closed`: only peers may ask its engine how it is.
+    /// Sets the engine and the witness download. If `closed` is true, only peers may reach the engine's monitoring
+    /// port.
     #[must_use]
     pub fn with_programs(self, engine: Engine, witness: Option<Download>, closed: bool) -> Self {
         let witness = witness.map(|from| Witness { binary: None, download: Some(from), listen: None });
@@ -258,17 +260,17 @@ impl AgentYaml {
         Self { engine: Some(engine), witness, firewall: closed.then(peers), ..self }
     }
 
-    /// The file's text.
+    /// Serializes the configuration as YAML.
     ///
     /// # Errors
-    /// [`WriteError`]: a path is no text.
+    /// Returns [`WriteError`] if a path is not valid UTF-8.
     pub fn text(&self) -> Result<String, WriteError> {
         write(self)
     }
 }
 
 impl Share {
-    /// A share whose password lies where the agent looks for it.
+    /// Creates a share section that uses the default password file.
     #[must_use]
     pub fn new(source: String, username: String) -> Self {
         Self { source, mountpoint: None, username, password_file: Some(SHARE_PASSWORD.into()), options: None }
@@ -276,7 +278,7 @@ impl Share {
 }
 
 impl Engine {
-    /// An engine that takes the default of everything.
+    /// Creates an engine section that uses the default for every optional key.
     #[must_use]
     pub fn new(kind: EngineKind) -> Self {
         Self {
@@ -294,7 +296,7 @@ impl Engine {
         }
     }
 
-    /// The same, given these variables and files.
+    /// Sets the names of secret environment variables and the files. An empty list is omitted.
     #[must_use]
     pub fn given(self, secrets: &[String], files: &[File]) -> Self {
         Self {
@@ -310,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mapping_is_a_key_of_another() {
+    fn every_section_is_a_key_of_its_parent() {
         for (table, keys) in VOCABULARY.tables {
             assert!(!keys.is_empty());
             let (parent, key) = table.rsplit_once('.').unwrap_or(("", table));
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_given_is_not_written() {
+    fn unset_keys_are_not_serialized() {
         let node = AgentYaml::new("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
         assert_eq!(node.text().unwrap(), "forest_id: grove\nnode_id: grove-node-1\n");
         let engine = Engine::new(EngineKind::NatsServer).given(&["KEY".to_owned()], &[]);

@@ -1,4 +1,5 @@
-//! A forest's certificate authority, and the certificates by which its servers know each other: ECDSA P-256, as PEM.
+//! A forest's certificate authority (CA) and the certificates with which its servers authenticate each other. Keys are
+//! ECDSA P-256, and everything is encoded as PEM.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,18 +17,18 @@ use crate::program::Sha256;
 use crate::secret::Secret;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// All are valid from so long before they are made: the clock of a machine that has just started may be off.
+/// Certificates are backdated by this much, because the clock of a freshly booted machine may be wrong.
 const EARLIER: Duration = DAY;
-/// How long the authority is good for.
+/// Validity period of the CA certificate.
 const AUTHORITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// How long a server's certificate is good for.
+/// Default validity period of a server certificate.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The advice for an operation that needs a CA in a forest that has none.
 pub const NO_CA_REMEDY: &str = "a forest that was created with NimsForest has no CA and cannot get one: plant a new forest \
                                 with nats-server and restore a backup into it";
 
-/// Why a certificate cannot be made.
+/// Error returned when a certificate cannot be generated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a certificate cannot be made: {0}")]
 pub struct Unmade(String);
@@ -38,48 +39,49 @@ impl From<rcgen::Error> for Unmade {
     }
 }
 
-/// Whoever has its key makes certificates that every server of the forest takes.
+/// A forest's CA. Every server of the forest accepts certificates signed with its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
-    /// Its own certificate.
+    /// The self-signed CA certificate, as PEM.
     pub certificate: String,
-    /// Its key.
+    /// The CA's private key, as PEM.
     pub key: Secret,
 }
 
 /// A server's certificate with its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The certificate.
+    /// The certificate, as PEM.
     pub certificate: String,
-    /// Its key.
+    /// The private key, as PEM.
     pub key: Secret,
-    /// When it was made, and until when it is good.
+    /// The validity period.
     pub term: Term,
 }
 
-/// From when to when.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
-    /// Made.
+    /// Time of issue.
     pub since: Timestamp,
-    /// Good until.
+    /// Time of expiry.
     pub until: Timestamp,
 }
 
 impl Term {
     fn of(now: Timestamp, lifetime: Duration) -> Self {
-        // Beyond the end of all times nothing is to be renewed.
+        // On overflow the certificate never expires.
         Self { since: now, until: now.checked_add(lifetime).unwrap_or(Timestamp::MAX) }
     }
 
-    /// How long it is, or was, good for in all.
+    /// Returns the total length of the period.
     #[must_use]
     pub fn lasts(&self) -> SignedDuration {
         self.until.duration_since(self.since)
     }
 
-    /// Is it time for the next? At two thirds; and where the clock was ahead when it was made.
+    /// Returns whether the certificate needs renewal: two thirds of its lifetime have passed, or it is not valid yet
+    /// because the clock was ahead when it was issued.
     #[must_use]
     pub fn is_due(&self, now: Timestamp) -> bool {
         let (all, age) = (self.lasts(), now.duration_since(self.since));
@@ -88,10 +90,10 @@ impl Term {
 }
 
 impl Authority {
-    /// A new one, of this forest.
+    /// Generates a CA for `forest`.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// Fails if no randomness is available.
     pub fn generate(forest: &ForestId, now: Timestamp) -> Result<Self, Unmade> {
         let key = KeyPair::generate()?;
         let mut params = named(forest.as_str(), Term::of(now, AUTHORITY));
@@ -101,10 +103,10 @@ impl Authority {
         Ok(Self { certificate, key: key.serialize_pem().into() })
     }
 
-    /// A certificate for the servers of `node`, which others know by these addresses.
+    /// Issues a certificate for the servers of `node`, valid for the node id and `addresses`.
     ///
     /// # Errors
-    /// The authority's key is none.
+    /// Fails if the CA's key is invalid.
     pub fn issue(
         &self,
         forest: &ForestId,
@@ -114,14 +116,14 @@ impl Authority {
         lifetime: Duration,
     ) -> Result<Certificate, Unmade> {
         let term = Term::of(now, lifetime);
-        // Of the authority's own certificate only the name counts here.
+        // Signing needs only the name from the CA certificate.
         let issuer = Issuer::new(named(forest.as_str(), term), KeyPair::from_pem(self.key.expose())?);
         let key = KeyPair::generate()?;
         let mut params = named(node.as_str(), term);
         params.subject_alt_names = vec![SanType::DnsName(node.as_str().try_into()?)];
         params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // A server dials others, too.
+        // A server also acts as a TLS client when it opens routes.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
@@ -129,12 +131,12 @@ impl Authority {
         Ok(Certificate { certificate, key: key.serialize_pem().into(), term })
     }
 
-    /// As it stands among the forest's secrets.
+    /// Returns the JSON form that is stored in the cluster record.
     pub(crate) fn json(&self) -> Value {
         json!({"certificate": self.certificate, "key": self.key.expose()})
     }
 
-    /// What tells this authority from any other.
+    /// Returns the first 8 bytes of the SHA-256 of the CA certificate's PEM, in hexadecimal.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         Sha256::of(&self.certificate).prefix(8)
@@ -158,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_is_renewed_at_two_thirds_and_where_a_clock_was_wrong() {
+    fn renewal_is_due_at_two_thirds_of_the_lifetime_or_if_not_yet_valid() {
         let at = |days: i64| Timestamp::from_second(1_790_000_000 + days * 24 * 3600).unwrap();
         let term = Term::of(at(0), LIFETIME);
         assert_eq!(term.until, at(90));
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_made_and_nothing_shows_its_key() {
+    fn ca_issues_certificates_and_debug_hides_private_keys() {
         let (forest, node) = ("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
         let now = Timestamp::from_second(1_790_000_000).unwrap();
         let authority = Authority::generate(&forest, now).unwrap();

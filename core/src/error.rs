@@ -1,8 +1,9 @@
-//! Errors as text: a message here never repeats its source, so whoever ends a chain says all of it. Pure.
+//! Formats error chains. Error messages in this project never repeat their source, so the code that finally reports an
+//! error must print the whole chain.
 
 use std::error::Error;
 
-/// An error and all its sources in one line, for a message that ends the chain.
+/// Returns the error and all its sources on one line, separated by colons.
 #[must_use]
 pub fn chain(err: &dyn Error) -> String {
     let mut text = err.to_string();
@@ -15,7 +16,7 @@ pub fn chain(err: &dyn Error) -> String {
     text
 }
 
-/// The innermost cause of an error alone, where the outer ones say nothing that the message does not.
+/// Returns the message of the root cause. Use it when the outer errors add nothing to the caller's own message.
 #[must_use]
 pub fn innermost(err: &dyn Error) -> String {
     let mut cause = err;
@@ -34,7 +35,7 @@ mod tests {
     struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn every_layer_is_said_once_or_the_last_alone() {
+    fn chain_joins_all_sources_and_innermost_returns_the_root_cause() {
         let cause = Layer("no space left", None);
         assert_eq!(
             (chain(&cause), innermost(&cause)),

@@ -1,5 +1,7 @@
-//! The body of `GET /health`: `application/health+json` (draft-inadarei-api-health-check) as forest-agent
-//! writes it and morpheus reads it. Every key is always there, but for `reason`, `peers` and `output` of a check.
+//! The body of `GET /health`, which forest-agent writes and morpheus reads.
+//!
+//! The format is `application/health+json` (draft-inadarei-api-health-check). Every key is always present, except
+//! `reason`, `peers`, `output` and `not_current` in a check.
 
 mod jetstream;
 mod whole;
@@ -21,34 +23,34 @@ pub use whole::{duties, verdict};
 /// The media type of the body.
 pub const CONTENT_TYPE: &str = "application/health+json";
 
-/// How well something is; the order is from well to ill.
+/// A health status, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// As it should be.
+    /// Healthy.
     Pass,
-    /// Works, and a person should look.
+    /// Working, but needs the operator's attention.
     Warn,
-    /// Does not work.
+    /// Not working.
     Fail,
 }
 
-/// What a node is to NimsForest, which runs on one node of a forest at a time.
+/// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It runs here, or is being brought up.
+    /// NimsForest is running or starting on this node.
     Active,
-    /// A nats-server stands in its place, and it can come here.
+    /// The node runs a standby nats-server, and NimsForest can fail over to it.
     Standby,
-    /// Neither, or the forest's engine is nats-server alone.
+    /// The node has neither role, or the forest's engine is plain nats-server.
     #[default]
     #[serde(other)]
     None,
 }
 
 impl Role {
-    /// As it is written.
+    /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -59,39 +61,40 @@ impl Role {
     }
 }
 
-/// The whole report of one node.
+/// The health report of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// `fail` where `engine:process` or `nats:server` fails; else the worst of the checks, at most `warn`.
+    /// `fail` if `engine:process` or `nats:server` fails. Otherwise the worst status of the checks, capped at `warn`.
     pub status: Status,
     /// Version of this format: `1`.
     pub version: String,
     /// Version of forest-agent.
     #[serde(rename = "releaseId")]
     pub release_id: String,
-    /// The node's id, once more, under the draft's name.
+    /// The node id again, under the key that the draft defines.
     #[serde(rename = "serviceId")]
     pub service_id: String,
-    /// The forest.
+    /// The forest id.
     pub forest_id: String,
-    /// The node.
+    /// The node id.
     pub node_id: String,
-    /// The node's address, canonical; `null` while none is known.
+    /// The node's canonical address, or `null` while it is unknown.
     pub address: Option<String>,
-    /// Seconds since this agent process began (a re-exec counts as a beginning).
+    /// Seconds since the agent process started or last re-executed itself.
     pub uptime_seconds: u64,
-    /// The step that the agent is at: its name, or `ready`.
+    /// The name of the current reconcile step, or `ready`.
     pub step: String,
-    /// The child process with the NATS server in it.
+    /// State of the child process that provides the NATS server.
     pub engine: EngineReport,
     /// The node's NimsForest role.
     pub role: Role,
     /// The load that the engine reports.
     pub load: Load,
-    /// The highest load of the engine in each minute of the last hour, oldest first, in percent of one core; at most 60.
+    /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
+    /// first.
     pub cpu_hour: Vec<u16>,
-    /// How far this node has carried out a rotation of the forest's credentials; `null` where not so far as is
-    /// recorded, and beside NimsForest.
+    /// The credential rotation stage that this node has completed. `null` while the node is behind the recorded stage,
+    /// and in NimsForest forests.
     pub rotation: Option<Progress>,
     /// Whether the server's routes use TLS.
     pub encrypts: bool,
@@ -103,106 +106,106 @@ pub struct HealthReport {
     pub witness: bool,
     /// JetStream usage on this node, or `null` while the server does not report it.
     pub jetstream: Option<JetStreamReport>,
-    /// The certificate by which the others know this node's servers; `null` where they encrypt nothing.
+    /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The ingress server for external clients, or `null` if there is none.
     pub outside: Option<Outside>,
-    /// What a person should know of this node though nothing is wrong and nothing is to be waited for: no part of
+    /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
     pub notes: Vec<Note>,
     /// The checks, by key.
     pub checks: Checks,
 }
 
-/// A certificate.
+/// Summary of a server certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateReport {
-    /// The first bytes of the sha256 of its PEM.
+    /// The first bytes of the SHA-256 of the certificate's PEM, in hexadecimal.
     pub fingerprint: String,
-    /// The same of the forest's authority, which made it.
+    /// Fingerprint of the issuing CA, in the same format.
     pub authority: String,
-    /// When it ends, RFC 3339; the next one is made long before.
+    /// Expiry time, RFC 3339. The agent renews the certificate well before it.
     pub until: String,
 }
 
-/// The server that takes clients from outside.
+/// State of the ingress server, which accepts external clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outside {
-    /// Its port, at every address of the node.
+    /// The port on which the ingress server accepts clients.
     pub port: u16,
-    /// Tells the users whom it lets in from any others.
+    /// Digest of the set of users that the ingress server accepts.
     pub users: String,
 }
 
-/// Something that holds for as long as the node is what it is.
+/// An informational note about a permanent property of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
-    /// A stable code.
+    /// The stable reason code.
     pub reason: ReasonCode,
-    /// A sentence for a person; never a secret, a host or a path.
+    /// A human-readable sentence. It never contains a secret, a host or a path.
     pub output: String,
 }
 
-/// The engine as its supervisor sees it.
+/// State of the engine process, as its supervisor reports it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EngineReport {
     /// `nats-server` or `nimsforest`.
     pub kind: String,
-    /// The version that its monitoring port tells; `null` while unknown.
+    /// The version reported by the monitoring port, or `null` while it is unknown.
     pub version: Option<String>,
-    /// Its process id; `null` while it does not run, and for callers who are neither on this host nor peers.
+    /// The process id. `null` while the engine is not running, and for callers that are neither local nor peers.
     pub pid: Option<u32>,
-    /// How often it was started again since the agent began to supervise it.
+    /// Number of restarts since the agent began to supervise the engine.
     pub restarts: u64,
-    /// How it ended the last time.
+    /// The engine's most recent exit, if any.
     pub last_exit: Option<LastExit>,
-    /// Its last lines, oldest first; empty for callers who are neither on this host nor peers.
+    /// The last log lines, oldest first. Empty for callers that are neither local nor peers.
     pub log_tail: Vec<String>,
 }
 
-/// The load of the engine; `null` while it does not answer.
+/// The engine's load. The fields are `null` while the engine does not respond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// In percent of one core.
+    /// CPU usage in percent of one core.
     pub cpu_percent: Option<f64>,
-    /// Resident memory.
+    /// Resident memory in megabytes.
     pub mem_mb: Option<f64>,
-    /// Client connections.
+    /// Number of client connections.
     pub connections: Option<u64>,
 }
 
-/// The end of a process. Of one that was adopted only the time may be known.
+/// A process exit. For an adopted process, only the time may be known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastExit {
-    /// Its exit code.
+    /// The exit code.
     pub code: Option<i32>,
-    /// The signal that ended it.
+    /// The signal that terminated the process.
     pub signal: Option<i32>,
-    /// RFC 3339.
+    /// Time of the exit, RFC 3339.
     pub time: String,
 }
 
-/// What is looked at, in the order of the report.
+/// The health checks, in the order of the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CheckName {
-    /// Does the engine run? Observed: its pid, for those who may read that.
+    /// Checks that the engine is running. The observed value is its pid, for callers that may see it.
     EngineProcess,
-    /// Does its NATS answer? Observed: the round trip.
+    /// Checks that the NATS server responds. The observed value is the round-trip time.
     NatsServer,
-    /// Is JetStream usable? Observed: the size of the meta group.
+    /// Checks that JetStream is usable. The observed value is the size of the meta group.
     NatsJetstream,
-    /// Are the peers reachable? Observed: how many are.
+    /// Checks that the peers are reachable. The observed value is the number of reachable peers.
     PeersReachable,
-    /// Does the entry stand? Observed: the time since the last good read.
+    /// Checks the node's registry entry. The observed value is the time since the last successful read.
     RegistryEntry,
-    /// Is the share there and answering? Observed: its latency.
+    /// Checks that the share is mounted and responds. The observed value is its latency.
     ShareMounted,
-    /// Do our firewall rules stand? Observed: how many.
+    /// Checks that the agent's firewall rules are installed. The observed value is the number of rules.
     FirewallRules,
 }
 
 impl CheckName {
-    /// All of them.
+    /// All checks, in the order of the report.
     pub const ALL: [Self; 7] = [
         Self::EngineProcess,
         Self::NatsServer,
@@ -213,7 +216,7 @@ impl CheckName {
         Self::FirewallRules,
     ];
 
-    /// The key in the report, and the unit of what is observed.
+    /// Returns the report key and the unit of the observed value.
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Self::EngineProcess => ("engine:process", "pid"),
@@ -226,19 +229,19 @@ impl CheckName {
         }
     }
 
-    /// The key in the report.
+    /// Returns the check's key in the report.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.words().0
     }
 
-    /// The unit of what is observed.
+    /// Returns the unit of the observed value.
     #[must_use]
     pub fn unit(self) -> &'static str {
         self.words().1
     }
 
-    /// Does the whole node fail where this does?
+    /// Returns whether a failure of this check fails the whole node.
     #[must_use]
     pub fn is_fatal(self) -> bool {
         matches!(self, Self::EngineProcess | Self::NatsServer)
@@ -251,26 +254,27 @@ impl fmt::Display for CheckName {
     }
 }
 
-/// One thing for each check. Written as an object whose keys hold a list of exactly one, as the draft's lists allow.
+/// One value per check. It serializes as an object that maps each key to a one-element list, because the draft uses
+/// lists.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PerCheck<T>([T; CheckName::ALL.len()]);
 
-/// All checks.
+/// The results of all checks.
 pub type Checks = PerCheck<Check>;
 
 impl<T> PerCheck<T> {
-    /// What `of` makes for each.
+    /// Creates the values by calling `of` for each check.
     pub fn new(of: impl FnMut(CheckName) -> T) -> Self {
         Self(CheckName::ALL.map(of))
     }
 
-    /// Each with its name, in the order of the report.
+    /// Returns each check's name and value, in the order of the report.
     #[must_use]
     pub fn iter(&self) -> [(CheckName, &T); CheckName::ALL.len()] {
         CheckName::ALL.map(|name| (name, &self[name]))
     }
 
-    /// Each, in the same order, to be changed.
+    /// Iterates mutably over the values, in the order of the report.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut()
     }
@@ -298,7 +302,7 @@ impl<T: Serialize> Serialize for PerCheck<T> {
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        // What newer agents look at besides is nothing to this program.
+        // Ignore unknown checks, which a newer agent may report.
         let mut found = BTreeMap::<String, Value>::deserialize(from)?;
         let mut each = Vec::new();
         for name in CheckName::ALL {
@@ -312,7 +316,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
 }
 
 impl Checks {
-    /// The status of the whole: only a dead engine or a silent NATS make a node fail.
+    /// Returns the node's overall status. Only a dead engine or an unresponsive NATS server fails the node.
     #[must_use]
     pub fn verdict(&self) -> Status {
         let ill = self.iter().into_iter().filter(|(_, check)| check.status != Status::Pass);
@@ -323,26 +327,26 @@ impl Checks {
     }
 }
 
-/// One check.
+/// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Check {
-    /// How it went.
+    /// The check's status.
     pub status: Status,
-    /// When it was made, RFC 3339.
+    /// Time of the check, RFC 3339.
     pub time: String,
-    /// What was measured; `null` where there is nothing to measure.
+    /// The measured value, or `null` if there is nothing to measure.
     #[serde(rename = "observedValue")]
     pub observed_value: Value,
-    /// Its unit.
+    /// The unit of the measured value.
     #[serde(rename = "observedUnit")]
     pub observed_unit: String,
-    /// A sentence for a person; never a secret.
+    /// A human-readable sentence. It never contains a secret.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output: String,
-    /// Only where the status is not `pass`.
+    /// The reason code. Only set if the status is not `pass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<ReasonCode>,
-    /// Of `peers:reachable` alone: each peer.
+    /// The state of each peer. Only set for `peers:reachable`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peers: Option<Vec<PeerReport>>,
     /// Members that the meta leader reports as not current. Only set for `nats:jetstream`.
@@ -350,31 +354,32 @@ pub struct Check {
     pub not_current: Vec<String>,
 }
 
-/// One peer as this node sees it.
+/// Connectivity from this node to one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PeerReport {
-    /// The peer.
+    /// The peer's node id.
     pub node_id: String,
-    /// Its address; `null` for callers who are neither on this host nor peers.
+    /// The peer's address. `null` for callers that are neither local nor peers.
     pub address: Option<String>,
-    /// Did TCP to its cluster port connect?
+    /// Whether a TCP connection to the peer's cluster port succeeded.
     pub tcp: bool,
-    /// Does a route to it stand?
+    /// Whether a route to the peer is established.
     pub route: bool,
-    /// How long the route takes there and back, in ms, as the server measured last.
+    /// The route's round-trip time in milliseconds, as last measured by the server.
     pub rtt_ms: Option<f64>,
-    /// What failed, in words.
+    /// A description of the failure, if any.
     pub error: Option<String>,
 }
 
 impl Check {
-    /// Is this what is wrong?
+    /// Returns whether the check reports `reason`.
     #[must_use]
     pub fn is(&self, reason: Reason) -> bool {
         self.reason == Some(reason.into())
     }
 
-    /// Is it well, but for what only people can give and the engine does without: the key of an AI service?
+    /// Returns whether the check passes, or only warns about a missing AI service key. Only the operator can supply
+    /// that key, and the engine runs without it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.status == Status::Pass || (self.status == Status::Warn && self.is(Reason::NimsforestNoKey))
@@ -382,7 +387,8 @@ impl Check {
 }
 
 impl HealthReport {
-    /// Are all checks [settled](Check::is_settled)? Nothing more comes by itself then.
+    /// Returns whether all checks are [settled](Check::is_settled), so that further waiting would not improve the
+    /// report.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let may_be = |(_, check): (CheckName, &Check)| check.is_settled();
@@ -423,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_only_people_have_is_waited_for_by_nobody() {
+    fn missing_ai_key_warning_counts_as_settled() {
         let mut lacks = check(Status::Warn);
         assert!(!lacks.is_settled());
         lacks.reason = Some(Reason::NimsforestNoKey.into());
@@ -433,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_written_and_read_back() {
+    fn checks_round_trip_ignore_unknown_keys_and_require_known_ones() {
         let checks = Checks::new(|name| Check { output: name.to_string(), ..check(Status::Warn) });
         let mut written = serde_json::to_value(&checks).unwrap();
         let keys: Vec<_> = written.as_object().unwrap().keys().map(String::as_str).collect();

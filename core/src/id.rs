@@ -1,31 +1,33 @@
-//! Names of forests and nodes, valid by construction: they become file names, NATS server names, labels and
-//! shell-free arguments, so whatever is not plain is refused where it enters.
+//! Forest and node ids that are valid by construction.
+//!
+//! Ids become file names, NATS server names, labels and command arguments, so anything but plain characters is rejected
+//! at parse time.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The longest id, in bytes: the length of a DNS label, which a node id becomes.
+/// Maximum id length in bytes. A node id is used as a DNS label, which has this limit.
 pub(crate) const MAX_LEN: usize = 63;
 
-/// Why a text is not an id.
+/// Error returned for a string that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// No characters at all.
+    /// The string is empty.
     #[error("an id cannot be empty")]
     Empty,
-    /// More than 63 bytes.
+    /// The string is longer than 63 bytes.
     #[error("`{0}` is {len} characters long, and an id has at most {MAX_LEN}", len = .0.chars().count())]
     TooLong(String),
     /// A character outside `[a-z0-9-]`, or a hyphen at either end.
     #[error("`{id}` is not an id: {found} at position {at}; ids are made of a-z, 0-9 and, inside, hyphens")]
     Character {
-        /// The text as given.
+        /// The rejected input.
         id: String,
-        /// What stands there, in words.
+        /// A description of the offending character.
         found: String,
-        /// Counted from 1.
+        /// The character's position, starting at 1.
         at: usize,
     },
 }
@@ -61,7 +63,7 @@ macro_rules! id {
         pub struct $name(String);
 
         impl $name {
-            /// The id as text.
+            /// Returns the id as a string slice.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -97,12 +99,12 @@ macro_rules! id {
 }
 
 id! {
-    /// A forest's name: one NATS cluster.
+    /// The name of a forest, which is one NATS cluster.
     ForestId
 }
 
 id! {
-    /// A node's name, unique in its forest; also its NATS `server_name`, so it never changes.
+    /// The name of a node, unique in its forest. It is also the NATS `server_name`, so it never changes.
     NodeId
 }
 
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_stands_where() {
+    fn id_error_names_the_problem_and_its_position() {
         let err = |text: &str| text.parse::<NodeId>().unwrap_err().to_string();
         assert_eq!(err(""), "an id cannot be empty");
         assert!(err("Grove").contains("the capital letter `G` at position 1"));
@@ -124,12 +126,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_the_pattern_allows_is_accepted(id in "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?") {
+        fn every_id_matching_the_pattern_is_accepted(id in "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?") {
             prop_assert_eq!(id.parse::<NodeId>().map(String::from), Ok(id));
         }
 
         #[test]
-        fn whatever_is_accepted_is_plain(text in "\\PC{0,70}") {
+        fn accepted_id_is_a_valid_dns_label(text in "\\PC{0,70}") {
             if let Ok(id) = text.parse::<ForestId>() {
                 let id = id.as_str();
                 prop_assert!(!id.is_empty() && id.len() <= MAX_LEN);

@@ -1,6 +1,8 @@
-//! What every program of a forest agrees on: ids, addresses, the shared registry, node-info.json and the
-//! health report, and how settings are read. Nothing here knows of tokio or HTTP; the registry's algorithm touches files only through
-//! the [`registry::Door`] it is given.
+//! Types and algorithms shared by all of a forest's programs: ids, addresses, the shared registry, node-info.json, the
+//! health report and configuration parsing.
+//!
+//! This crate uses neither tokio nor HTTP. The registry algorithm accesses files only through the storage backend
+//! ([`registry::Door`]) that it is given.
 
 pub mod address;
 pub mod agent_yaml;

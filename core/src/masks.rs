@@ -1,18 +1,18 @@
-//! Values that are hidden in whatever is shown of a log.
+//! Redacts secret values from log output.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::secret::Secret;
 
-/// What hides nothing: shorter ones stand in every line.
+/// Minimum length of a redacted value, in bytes. Shorter values would match unrelated text.
 const SHORTEST: usize = 6;
 
-/// Values that no line shows. Clones know the same.
+/// A set of values to redact from log lines. Clones share the set.
 #[derive(Debug, Clone, Default)]
 pub struct Masks(Arc<RwLock<Vec<Secret>>>);
 
 impl Masks {
-    /// Hides these from now on, and all of before still: a child that runs may have them.
+    /// Adds values to the set. Earlier values stay in it, because a running child process may still use them.
     pub fn hide<'a>(&self, values: impl IntoIterator<Item = &'a Secret>) {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
         for value in values {
@@ -20,11 +20,11 @@ impl Masks {
                 known.push(value.clone());
             }
         }
-        // One may begin as another does.
+        // Replace the longest first, because one value may be a prefix of another.
         known.sort_by_key(|value| std::cmp::Reverse(value.expose().len()));
     }
 
-    /// `line` without them; `None`: none stands in it.
+    /// Returns `line` with every secret replaced by `***`, or `None` if it contains no secret.
     #[must_use]
     pub fn over(&self, line: &[u8]) -> Option<String> {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_hidden_wherever_it_stands() {
+    fn secret_is_redacted_anywhere_in_a_line() {
         let masks = Masks::default();
         assert_eq!(masks.over(b"s3cret-key"), None);
         masks.hide(&["s3cret-key".into(), "s3cret-key-2".into(), "true".into()]);

@@ -1,28 +1,27 @@
-//! `node-info.json`: who this machine is, as NimsForest reads it (`forest_id` and `node_id`; it ignores the
-//! rest). Keys written by others are kept.
+//! Renders `node-info.json`, from which NimsForest reads the machine's `forest_id` and `node_id`. NimsForest ignores
+//! other keys. Keys written by other programs are preserved.
 
 use serde_json::{Map, Value};
 
 use crate::id::{ForestId, NodeId};
 
-/// Why a node-info.json cannot be kept and must be written anew.
+/// Error returned when an existing node-info.json is unusable and must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeInfoError {
-    /// Not JSON at all, or cut short.
+    /// The file is not valid JSON, or is truncated.
     #[error("not JSON: {0}")]
     Syntax(String),
-    /// JSON, but no object.
+    /// The file is valid JSON but not an object.
     #[error("no object but {0}")]
     Shape(&'static str),
 }
 
-/// The text that node-info.json must hold, or `None` where `found` already says it.
-///
-/// Keys of others are kept, in their order. A file that cannot be read as an object is replaced; `Err` carries
-/// the reason for the log beside the new text's being due.
+/// Returns the desired content of node-info.json, or `None` if `found` already has the right ids. Other keys are
+/// preserved in their order.
 ///
 /// # Errors
-/// [`NodeInfoError`] where `found` is no JSON object: the caller writes [`fresh`] instead and says so.
+/// Returns [`NodeInfoError`] if `found` is not a JSON object. The caller should then log the error and write [`fresh`]
+/// instead.
 pub fn updated(found: &str, forest: &ForestId, node: &NodeId) -> Result<Option<String>, NodeInfoError> {
     let mut object = match serde_json::from_str(found) {
         Ok(Value::Object(object)) => object,
@@ -39,7 +38,7 @@ pub fn updated(found: &str, forest: &ForestId, node: &NodeId) -> Result<Option<S
     Ok(Some(text(object)))
 }
 
-/// A node-info.json with nothing but the two ids.
+/// Returns a node-info.json that contains only the two ids.
 #[must_use]
 pub fn fresh(forest: &ForestId, node: &NodeId) -> String {
     let mut object = Map::new();
@@ -52,7 +51,7 @@ fn text(object: Map<String, Value>) -> String {
     format!("{:#}\n", Value::Object(object))
 }
 
-/// What a JSON value is, in words for a person.
+/// Returns the type of a JSON value, for use in error messages.
 pub(crate) fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -73,13 +72,13 @@ mod tests {
     }
 
     #[test]
-    fn fresh_text_stands() {
+    fn fresh_file_needs_no_update() {
         let (forest, node) = ids();
         assert_eq!(updated(&fresh(&forest, &node), &forest, &node), Ok(None));
     }
 
     #[test]
-    fn keys_of_others_are_kept_in_order() {
+    fn unknown_keys_are_preserved_in_order() {
         let (forest, node) = ids();
         let found = r#"{"zone":"fsn1","node_id":"old","weight":1.10}"#;
         let text = updated(found, &forest, &node).unwrap().unwrap();
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_object_is_named() {
+    fn file_that_is_not_a_json_object_is_rejected() {
         let (forest, node) = ids();
         assert_eq!(updated("[]", &forest, &node), Err(NodeInfoError::Shape("a list")));
         assert!(matches!(updated("{\"forest", &forest, &node), Err(NodeInfoError::Syntax(_))));

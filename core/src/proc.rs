@@ -1,32 +1,32 @@
-//! What /proc says of processes, as far as several programs ask it.
+//! Reads the process information in /proc that several programs need.
 
 use std::fs;
 use std::io;
 
-/// /proc/PID/stat.
+/// Selected fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stat {
-    /// One letter; `Z`: a zombie.
+    /// The one-letter process state. `Z` is a zombie.
     pub state: char,
-    /// The parent.
+    /// The parent's pid.
     pub parent: i32,
-    /// The process group.
+    /// The process group id.
     pub group: i32,
-    /// In clock ticks since boot: tells it from a later process of the same number.
+    /// Start time in clock ticks since boot. It distinguishes the process from a later one that reuses the pid.
     pub start_time: u64,
 }
 
-/// What the process `pid` is.
+/// Reads the status of process `pid`.
 ///
 /// # Errors
-/// The kernel's; there is none, for one.
+/// Fails if the file cannot be read or parsed, for example because the process does not exist.
 pub fn stat(pid: u32) -> io::Result<Stat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     parse(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown form of stat"))
 }
 
 fn parse(text: &str) -> Option<Stat> {
-    // The second field is the program's name in brackets and may hold anything, brackets too.
+    // The second field is the command name in parentheses. It may contain anything, including parentheses.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
     Some(Stat {
@@ -37,10 +37,10 @@ fn parse(text: &str) -> Option<Stat> {
     })
 }
 
-/// The kernel's id of this boot.
+/// Returns the kernel's id of the current boot.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if the file in /proc cannot be read.
 pub fn boot_id() -> io::Result<String> {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     Ok(id.trim().to_owned())
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_of_a_program_with_a_nasty_name() {
+    fn stat_parses_a_command_name_with_parentheses() {
         let fields: Vec<String> = (3..=22).map(|n| n.to_string()).collect();
         let text = format!("7 (a) R 1 (b)) S {}", fields[1..].join(" "));
         let expected = Stat { state: 'S', parent: 4, group: 5, start_time: 22 };

@@ -1,4 +1,4 @@
-//! The programs that a node runs, and how one that is fetched is known again.
+//! Engine kinds, download sources and the SHA-256 digests that verify downloaded binaries.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256 as Hasher};
 use url::Url;
 
-/// The program that bears a node's NATS server.
+/// The program that provides a node's NATS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EngineKind {
     /// nats-server itself, with a configuration that the agent writes.
     NatsServer,
-    /// NimsForest, which has a NATS server inside.
+    /// NimsForest, which embeds a NATS server.
     Nimsforest,
 }
 
 impl EngineKind {
-    /// All there are, as settings name them.
+    /// The names of all kinds, as written in configuration files.
     pub const NAMES: [&'static str; 2] = [Self::NatsServer.as_str(), Self::Nimsforest.as_str()];
 
-    /// Its name in settings, reports and records.
+    /// Returns the name used in configuration files, reports and records.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -31,32 +31,32 @@ impl EngineKind {
         }
     }
 
-    /// The kind of this name.
+    /// Returns the kind with this name, if there is one.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::NatsServer, Self::Nimsforest].into_iter().find(|kind| kind.as_str() == name)
     }
 }
 
-/// A plain executable to fetch, never without its digest: what is fetched is run.
+/// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Download {
-    /// https, http or file.
+    /// An `https`, `http` or `file` URL.
     pub url: Url,
-    /// Of the whole file.
+    /// SHA-256 digest of the file.
     pub sha256: Sha256,
 }
 
 impl Download {
-    /// Its keys in settings.
+    /// The keys of a download section in a configuration file.
     pub(crate) const KEYS: &'static [&'static str] = &["url", "sha256"];
 }
 
-/// `url` for a message: without user, password, query and fragment, all of which may hold a secret.
+/// Formats `url` for messages, without the user, password, query and fragment, which may all contain secrets.
 #[must_use]
 pub fn printable(url: &Url) -> String {
     let mut url = url.clone();
-    // Both fail only for URLs that cannot have them.
+    // Both calls fail only for URLs that cannot have credentials.
     let _ = url.set_username("");
     let _ = url.set_password(None);
     let cut = url.query().is_some() || url.fragment().is_some();
@@ -70,28 +70,28 @@ pub fn printable(url: &Url) -> String {
 #[serde(try_from = "String", into = "String")]
 pub struct Sha256(pub [u8; 32]);
 
-/// Why a text is no digest.
+/// Error returned for a string that is not a SHA-256 digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotSha256 {
-    /// So many characters.
+    /// The string has this many characters instead of 64.
     #[error("has {0} characters, and a sha256 has 64")]
     Length(usize),
-    /// Something else among the digits.
+    /// The string contains a character that is not a hexadecimal digit.
     #[error("holds a character other than 0-9 and a-f")]
     Digit,
 }
 
 impl Sha256 {
-    /// Of `bytes`.
+    /// Computes the digest of `bytes`.
     #[must_use]
     pub fn of(bytes: impl AsRef<[u8]>) -> Self {
         Self(Hasher::digest(bytes).into())
     }
 
-    /// Of all that `source` has.
+    /// Computes the digest of everything that `source` yields.
     ///
     /// # Errors
-    /// The source's.
+    /// Returns the error of the reader.
     pub fn of_all(mut source: impl Read) -> io::Result<Self> {
         let mut hasher = Hasher::new();
         let mut buffer = [0; 16 << 10];
@@ -105,7 +105,7 @@ impl Sha256 {
         }
     }
 
-    /// The first `bytes` of it, in hexadecimal: enough for a name.
+    /// Returns the first `bytes` bytes in hexadecimal, for use as a short name.
     #[must_use]
     pub fn prefix(&self, bytes: usize) -> String {
         const_hex::encode(&self.0[..bytes])
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_is_what_sha256sum_prints() {
+    fn digest_uses_the_sha256sum_format() {
         let digest = "5891B5B522D5DF086D0FF0B110FBD9D21BB4FC7163AF34D08286A2E846F6BE03";
         let parsed: Sha256 = digest.parse().unwrap();
         assert_eq!((parsed, parsed.to_string()), (Sha256::of("hello\n"), digest.to_lowercase()));
@@ -164,13 +164,13 @@ mod tests {
         );
         let wrong = |text: &str| text.parse::<Sha256>().unwrap_err();
         assert_eq!(wrong(&digest[1..]), NotSha256::Length(63));
-        // Neither other digits nor what other programs write before them.
+        // Non-ASCII digits and a `0x` prefix are rejected.
         assert_eq!(wrong(&digest.replace('5', "٥")), NotSha256::Digit);
         assert_eq!(wrong(&format!("0x{}", &digest[2..])), NotSha256::Digit);
     }
 
     #[test]
-    fn kinds_are_called_as_in_every_file() {
+    fn engine_kind_names_match_their_serialized_form() {
         for name in EngineKind::NAMES {
             let kind = EngineKind::named(name).unwrap();
             assert_eq!(serde_json::to_value(kind).unwrap(), name);

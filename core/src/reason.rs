@@ -1,5 +1,5 @@
-//! Reason codes: the stable, machine-readable half of every failure that a program may want to tell apart.
-//! The sentence beside a code may change with any release; the code may not.
+//! Reason codes: stable, machine-readable identifiers of the failures that a program may need to distinguish. The
+//! message that accompanies a code may change in any release, but the code may not.
 
 use std::fmt;
 
@@ -7,35 +7,35 @@ use serde::{Deserialize, Serialize, Serializer};
 
 macro_rules! reasons {
     ($($(#[doc = $meaning:literal])+ $variant:ident = $code:literal, $remedy:literal;)*) => {
-        /// Why a check, a step or a command is not well.
+        /// The cause of a warning or failure in a check, a step or a command.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[doc = $meaning])+ $variant,)*
         }
 
         impl Reason {
-            /// Every code there is, in the order of the documentation.
+            /// All reasons, in the order of the documentation.
             pub const ALL: &[Reason] = &[$(Reason::$variant,)*];
 
-            /// The stable code, snake_case.
+            /// Returns the stable snake_case code.
             #[must_use]
             pub fn code(self) -> &'static str {
                 match self { $(Reason::$variant => $code,)* }
             }
 
-            /// The reason with this code.
+            /// Returns the reason with this code, if there is one.
             #[must_use]
             pub fn of_code(code: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|reason| reason.code() == code)
             }
 
-            /// What it means, a sentence.
+            /// Returns a sentence that explains the reason.
             #[must_use]
             pub fn meaning(self) -> &'static str {
                 match self { $(Reason::$variant => concat!($($meaning),+),)* }
             }
 
-            /// What a person can do about it, a sentence without its full stop.
+            /// Returns the suggested action for the operator, as a sentence without a final period.
             #[must_use]
             pub fn remedy(self) -> &'static str {
                 match self { $(Reason::$variant => $remedy,)* }
@@ -400,7 +400,7 @@ impl Serialize for Reason {
     }
 }
 
-/// A reason as another program tells it, which may be newer and have codes that this one does not know.
+/// A reason code received from another program, which may be newer and use codes that this build does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum ReasonCode {
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_of_a_newer_program_is_kept() {
+    fn unknown_reason_code_survives_a_round_trip() {
         for (text, known) in [("removed", Some(Reason::Removed)), ("moon_too_full", None)] {
             let code: ReasonCode = serde_json::from_value(text.into()).unwrap();
             assert_eq!((code.known(), serde_json::to_value(&code).unwrap()), (known, text.into()));

@@ -1,34 +1,34 @@
-//! The one type of what nobody is to see: passwords, tokens, what new machines are told. Nothing shows it but
-//! [`Secret::expose`], and its memory is wiped when it is dropped.
+//! A string type for passwords, tokens and user data. Only [`Secret::expose`] reveals the value, and its memory is
+//! zeroed on drop.
 
 use std::fmt;
 use std::io::{self, Read};
 
 use zeroize::Zeroizing;
 
-/// Characters of a generated one; 6 bits each.
+/// Length of a generated secret. Each character has 6 bits of entropy.
 pub(crate) const CHARACTERS: usize = 43;
-/// What stands for itself in a URL, so that a password can travel in a route's address.
+/// Characters that need no escaping in a URL, so that a password can be part of a route URL.
 pub(crate) const URL_SAFE: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-/// A reader asks for room beyond what it reads, to see that nothing follows.
+/// Extra buffer capacity, because a reader needs room beyond the data to detect the end of the input.
 const SPARE: usize = 64;
 
-/// A secret text. `Debug` shows none of it.
+/// A secret string. `Debug` prints `***`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// A new one: 256 bits, of characters that need no escape in a URL.
+    /// Generates a secret of at least 256 bits, using only URL-safe characters.
     #[must_use]
     pub fn generate() -> Self {
         let char = |_| char::from(URL_SAFE[usize::from(rand::random::<u8>() % 64)]);
         (0..CHARACTERS).map(char).collect::<String>().into()
     }
 
-    /// Reads at most `most` bytes, into one buffer: one that grows leaves copies behind.
+    /// Reads at most `most` bytes. The buffer is allocated once, because growing it would leave copies in memory.
     ///
     /// # Errors
-    /// As reading fails; `InvalidData` where they are no text.
+    /// Returns the error of the reader, or `InvalidData` if the bytes are not UTF-8.
     pub fn read(from: impl Read, most: usize) -> io::Result<Self> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(most + SPARE));
         from.take(u64::try_from(most).unwrap_or(u64::MAX)).read_to_end(&mut bytes)?;
@@ -38,7 +38,7 @@ impl Secret {
         })
     }
 
-    /// The text, for whom it is meant.
+    /// Returns the secret value.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -46,7 +46,7 @@ impl Secret {
 }
 
 impl From<String> for Secret {
-    /// The text's own memory is kept, and wiped in the end.
+    /// Takes ownership of the string's buffer without copying it, and zeroes it on drop.
     fn from(text: String) -> Self {
         Self(Zeroizing::new(text))
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_read_whole_and_never_shown() {
+    fn secret_is_read_up_to_the_limit_and_hidden_in_debug() {
         let secret = Secret::read(&b"s3cret and more"[..], 6).unwrap();
         assert_eq!((secret.expose(), format!("{secret:?}").as_str()), ("s3cret", "***"));
         assert_eq!(Secret::read(&b"\xff"[..], 6).unwrap_err().kind(), io::ErrorKind::InvalidData);

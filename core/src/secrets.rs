@@ -1,9 +1,9 @@
-//! `secrets/<forest_id>.json`: who founded a forest, who keeps its witness, and the credentials by which its
-//! servers know each other. A document like the registry, changed by the same algorithm under the same lease.
+//! The cluster record, `secrets/<forest_id>.json`: a forest's founder, its witness assignment, and the credentials with
+//! which its servers authenticate each other. It is updated with the same algorithm and under the same lease as the
+//! registry.
 //!
-//! Unknown keys are kept. Nothing here shows a password: not `Debug`, not an error. [`Leaving`] has what is recorded
-//! while a node goes for good, [`Turn`] what while nodes come, [`rotation`] what while credentials are replaced;
-//! [`Clients`] who may connect from outside.
+//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`Leaving`] records a node that is
+//! leaving, [`Turn`] the join slots, [`rotation`] a credential rotation, and [`Clients`] the external clients.
 
 use std::fmt;
 
@@ -33,26 +33,26 @@ pub mod rotation;
 mod turns;
 mod users;
 
-/// The directory of the secrets, beside the registry.
+/// The directory of the cluster records, next to the registry.
 pub const DIR: &str = "secrets";
 
-/// The files of a forest's secrets, relative to the registry's directory.
+/// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
 pub fn files(forest: &ForestId) -> Files {
     Files::of(&format!("{DIR}/{forest}.json"))
 }
 
-/// A user with its password.
+/// A user name and password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user.
+    /// The user name.
     pub user: String,
     /// The password.
     pub password: Secret,
 }
 
 impl Credentials {
-    /// `user` with a new password.
+    /// Creates credentials for `user` with a random password.
     #[must_use]
     pub fn generate(user: &str) -> Self {
         Self { user: user.to_owned(), password: Secret::generate() }
@@ -63,17 +63,17 @@ impl Credentials {
     }
 }
 
-/// Who keeps the witness, and under which name it runs.
+/// The witness assignment: the node that runs the witness, and its server name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Duty {
-    /// The node whose agent keeps it.
+    /// The node whose agent runs the witness.
     pub node: String,
-    /// Its server_name.
+    /// The witness's `server_name`.
     pub name: String,
-    /// Counts the witnesses of the forest; never used twice.
+    /// The witness's sequence number in the forest. Numbers are never reused.
     pub epoch: u64,
-    /// It has been in the group, and may be taken out from now on: where it is not counted it is out, and never comes
-    /// back under this name.
+    /// Whether the witness has been in the meta group and may now be peer-removed. Once it is no longer a member, it
+    /// never rejoins under this name.
     pub retiring: bool,
 }
 
@@ -83,40 +83,41 @@ impl Duty {
     }
 }
 
-/// Everything of a founding, in typed form.
+/// The typed content of the cluster record of a bootstrapped forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The node that founded the forest.
+    /// The founder's node id.
     pub founder: String,
-    /// Tells this founding from any other of a forest of the same name.
+    /// The bootstrap id, which distinguishes this forest from any other with the same name.
     pub founding: String,
-    /// When, by the founder's clock.
+    /// The time of the bootstrap, by the founder's clock.
     pub founded_at: Option<Timestamp>,
-    /// The group is still to be made, by the founder and a second node: see [`Self::partner`].
+    /// Whether the founder and a bootstrap peer have yet to form the meta group. See [`Self::partner`].
     pub is_pairing: bool,
-    /// Who keeps the witness; `None`: there are real nodes enough.
+    /// The witness assignment, or `None` if the forest has enough nodes without a witness.
     pub witness: Option<Duty>,
-    /// The nodes whose turn it is to join the group on an empty store, or to be replaced; the first for longest.
+    /// The join slots, oldest first. A slot lets a node join the meta group with an empty store, or replace its server.
     pub joining: Vec<Turn>,
-    /// The node that goes for good; one at a time.
+    /// The node that is leaving permanently. Only one node leaves at a time.
     pub leaving: Option<Leaving>,
-    /// The witness of this name may begin on an empty store without a leader: it stands in for a server that is dead.
+    /// The name of a witness that replaces a dead server, and may therefore start on an empty store without a meta
+    /// leader.
     pub stand_in: Option<String>,
-    /// How servers of the forest know each other.
+    /// The credentials for routes.
     pub route: Credentials,
-    /// Who makes the certificates by which they do, too; `None`: what they tell each other is not encrypted.
+    /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
     pub authority: Option<Authority>,
     /// The user of the system account.
     pub sys: Credentials,
-    /// How often both were replaced.
+    /// The number of completed credential rotations.
     pub rotations: u64,
-    /// Those that are to replace them.
+    /// The new credentials of a rotation in progress.
     pub rotation: Option<Rotation>,
-    /// A rotation is recorded, and not yet that all nodes are through it.
+    /// Whether a rotation has started and is not yet recorded as finished on all nodes.
     pub is_rotating: bool,
 }
 
-/// The document: empty before the founding.
+/// The cluster record as a shared document. It has no typed content until the forest is bootstrapped.
 #[derive(Clone, PartialEq)]
 pub struct Secrets {
     text: Map<String, Value>,
@@ -130,18 +131,19 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// What was recorded; `None`: the forest is not founded.
+    /// Returns the typed content, or `None` if the forest is not bootstrapped.
     #[must_use]
     pub fn record(&self) -> Option<&Record> {
         self.record.as_ref()
     }
 
-    /// Every value in it that opens something, wherever it stands and whoever wrote it: passwords, keys, variables.
+    /// Returns all passwords, keys and environment values in the document, at any depth and including those under
+    /// unknown keys.
     #[must_use]
     pub fn values(&self) -> Vec<Secret> {
         fn gather(value: &Value, is_secret: bool, found: &mut Vec<Secret>) {
             match value {
-                // Of a key as PEM each line tells something.
+                // Each line of a PEM key is secret on its own.
                 Value::String(text) if is_secret => {
                     found.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
                 }
@@ -157,8 +159,10 @@ impl Secrets {
         found
     }
 
-    /// The founding of a forest by `node`, which keeps the first witness too; `None` where it is founded already.
-    /// `founding` is the mark that `node` has kept for itself before.
+    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `founding` is the bootstrap
+    /// id, which `node` has already persisted locally.
+    ///
+    /// Returns `None` if the forest is already bootstrapped.
     #[must_use]
     pub fn found(&self, node: &NodeId, founding: &str, now: Timestamp) -> Option<Self> {
         if self.record.is_some() {
@@ -180,7 +184,7 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The forest's servers encrypt what they tell each other, from their first start on.
+    /// Records the CA, so that the forest's servers use TLS on routes from their first start.
     #[must_use]
     pub fn certified_by(&self, authority: &Authority) -> Option<Self> {
         let mut text = self.text.clone();
@@ -188,9 +192,10 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// `node` takes the duty of a witness that nobody has, or that the node has which leaves: whose witness then
-    /// stands in the record of its leaving, until it is out of the group. `None` where somebody has it, or the founder
-    /// has a partner in its place.
+    /// Assigns the witness to `node` if it is unassigned or assigned to the leaving node. The leaving node's witness
+    /// moves to the leave record until it has been peer-removed.
+    ///
+    /// Returns `None` if another node runs the witness, or if the founder has a bootstrap peer instead.
     #[must_use]
     pub fn take_witness(&self, node: &NodeId) -> Option<Self> {
         let record = self.record.as_ref().filter(|record| record.partner().is_none())?;
@@ -210,7 +215,8 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The witness `name` may be taken out of the group; `None` where that is recorded, or it is not the recorded one.
+    /// Marks the witness `name` for peer-removal. Returns `None` if it is already marked or is not the assigned
+    /// witness.
     #[must_use]
     pub fn retire_witness(&self, name: &str) -> Option<Self> {
         let duty =
@@ -220,7 +226,7 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The witness `name` is no more; `None` where it is not the recorded one.
+    /// Clears the assignment of the witness `name`. Returns `None` if it is not the assigned witness.
     #[must_use]
     pub fn discharge_witness(&self, name: &str) -> Option<Self> {
         if self.record.as_ref()?.witness.as_ref()?.name != name {
@@ -231,14 +237,14 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The names of all witnesses that these nodes may have kept so far.
+    /// Returns every witness name that these nodes may have used so far.
     pub fn witnesses<'a>(&self, nodes: impl IntoIterator<Item = &'a str>) -> impl Iterator<Item = String> {
         let epochs = self.epoch();
         let nodes = nodes.into_iter().map(str::to_owned);
         nodes.flat_map(move |node| (1..=epochs).map(move |epoch| format!("w-{node}-{epoch}")))
     }
 
-    /// The highest epoch that a witness has had.
+    /// Returns the highest witness epoch used so far.
     fn epoch(&self) -> u64 {
         self.text.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
     }
@@ -252,7 +258,7 @@ impl Secrets {
 impl Document for Secrets {
     fn parse(bytes: &[u8]) -> Result<Self, Corrupt> {
         fits(bytes)?;
-        // serde_json's errors name a position and what was expected there, never a value of the text.
+        // Report only the position, so that the error never contains a value from the file.
         let value = serde_json::from_slice(bytes)
             .map_err(|err| Corrupt(format!("not JSON: line {} column {}", err.line(), err.column())))?;
         let Value::Object(text) = value else {
@@ -274,8 +280,8 @@ impl Document for Secrets {
         self
     }
 
-    /// A newer copy of the same founding takes the place of the whole. An authority is never given up: where it is missing,
-    /// it was lost.
+    /// Replaces the whole document with `copy` if that is newer and has the same bootstrap id, or if the document has
+    /// no record. Otherwise restores only a missing CA, because a CA is never removed deliberately.
     fn recalled(&self, copy: &Self) -> Option<Self> {
         let known = copy.record()?;
         let is_lost = match self.record() {
@@ -354,7 +360,7 @@ fn credentials(value: Option<&Value>, place: &str) -> Result<Credentials, Corrup
     Ok(Credentials { user: part("user")?, password: Secret::from(part("password")?) })
 }
 
-/// The authority that stands at `place`, if any does.
+/// Parses an optional CA. `place` is its path in error messages.
 fn read_authority(value: Option<&Value>, place: &str) -> Result<Option<Authority>, Corrupt> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let part = |key: &str| {
@@ -364,7 +370,7 @@ fn read_authority(value: Option<&Value>, place: &str) -> Result<Option<Authority
     Ok(Some(Authority { certificate: part("certificate")?.to_owned(), key: part("key")?.into() }))
 }
 
-/// A value that can stand in a URL and in a configuration as it is.
+/// Parses a non-empty string that needs no escaping in a URL or a configuration file.
 fn word(value: Option<&Value>, place: &str) -> Result<String, Corrupt> {
     let text = value.and_then(Value::as_str);
     let safe = |text: &&str| !text.is_empty() && text.bytes().all(|byte| URL_SAFE.contains(&byte));

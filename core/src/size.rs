@@ -1,6 +1,6 @@
-//! Amounts of data as people read them.
+//! Human-readable byte sizes.
 
-/// `12 kB`, `3.4 MB`, `5.0 GB`: never less than there is.
+/// Formats a size in decimal units, rounding up: `12 kB`, `3.4 MB`, `5.0 GB`.
 #[must_use]
 pub fn human(bytes: u64) -> String {
     let (unit, each) = match bytes {
@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_amount_has_the_unit_that_keeps_it_short() {
+    fn size_uses_the_largest_fitting_unit_and_rounds_up() {
         for (bytes, words) in [
             (0, "0 kB"),
             (1, "1 kB"),

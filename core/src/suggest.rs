@@ -1,8 +1,9 @@
-//! Did you mean: the nearest of the known words.
+//! "Did you mean" suggestions for misspelled words.
 
 use strsim::osa_distance;
 
-/// The word of `known` that `word` was probably meant to be: a third of its letters may differ, three at most.
+/// Returns the word in `known` that is closest to `word`. The edit distance may be a third of the word's length,
+/// clamped to between 1 and 3.
 #[must_use]
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let near = known.into_iter().map(|known| (osa_distance(word, known), known)).min()?;
@@ -14,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_near_is_named() {
+    fn only_a_close_match_is_suggested() {
         assert_eq!(nearest("grvoe", ["elm", "grove"]), Some("grove"));
         assert_eq!(nearest("node", ["nodes", "mode", "node"]), Some("node"));
         assert_eq!(nearest("pine", ["elm", "grove"]), None);

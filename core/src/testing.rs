@@ -1,5 +1,4 @@
-//! For the tests of every crate alone: time that stands still, a directory that is dealt with as one on CIFS, and nodes that
-//! nobody else is.
+//! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, and unique node registrations.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv6Addr;
@@ -12,10 +11,10 @@ use crate::address::Address;
 use crate::id::ForestId;
 use crate::registry::{Claim, Clock, FsDoor, Ports, Probes};
 
-/// What a node called `name` claims: an address and an instance that nobody else has.
+/// Returns a registration for the node `name`, with a unique address and instance derived from the name.
 ///
 /// # Panics
-/// `name` is no id of a node.
+/// Panics if `name` is not a valid node id.
 #[must_use]
 pub fn claimed(forest: &ForestId, name: &str, now: Timestamp) -> Claim {
     let mut hasher = DefaultHasher::new();
@@ -36,7 +35,7 @@ pub fn claimed(forest: &ForestId, name: &str, now: Timestamp) -> Claim {
     }
 }
 
-/// A clock for tests: it stands still but for its sleeps, which take no time.
+/// A test clock that advances only explicitly or by sleeping. Sleeping takes no real time.
 #[derive(Debug)]
 pub struct VirtualClock {
     elapsed: Mutex<Duration>,
@@ -44,13 +43,13 @@ pub struct VirtualClock {
 }
 
 impl VirtualClock {
-    /// A clock that shows `begun`.
+    /// Creates a clock whose wall-clock time starts at `begun`.
     #[must_use]
     pub fn new(begun: Timestamp) -> Self {
         Self { elapsed: Mutex::new(Duration::ZERO), begun }
     }
 
-    /// Lets `span` pass.
+    /// Advances the clock by `span`.
     pub fn advance(&self, span: Duration) {
         *self.elapsed() += span;
     }
@@ -75,7 +74,7 @@ impl Clock for VirtualClock {
 }
 
 impl FsDoor {
-    /// The same door, which replaces files as one on CIFS does, wherever it leads.
+    /// Makes the backend replace files as it does on CIFS, whatever the actual file system is.
     #[must_use]
     pub fn as_on_cifs(mut self) -> Self {
         self.cifs = OnceLock::from(true);

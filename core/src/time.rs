@@ -1,26 +1,26 @@
-//! Points in time as every file and report of a forest writes them: RFC 3339, UTC, whole seconds. And spans of time as
-//! people type them.
+//! Formats timestamps for all files and reports (RFC 3339, UTC, whole seconds), and parses durations from the command
+//! line.
 
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp, Unit};
 
-/// `at` as RFC 3339 in UTC with whole seconds: `2026-11-22T20:16:55Z`.
+/// Formats `at` as RFC 3339 in UTC with whole seconds, such as `2026-11-22T20:16:55Z`.
 #[must_use]
 pub fn rfc3339(at: Timestamp) -> String {
     whole_seconds(at).to_string()
 }
 
-/// `at` as it stands in file names: `20261122T201655Z`.
+/// Formats `at` for file names, such as `20261122T201655Z`.
 #[must_use]
 pub(crate) fn compact(at: Timestamp) -> String {
     at.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
-/// A span of time on a command line: `60`, which is seconds, `60s`, `2m`, `500ms`.
+/// Parses a command-line duration such as `60s`, `2m` or `500ms`. A bare number means seconds.
 ///
 /// # Errors
-/// How it is written.
+/// Returns a message that explains the syntax.
 pub fn span(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_has_a_unit_or_is_of_seconds() {
+    fn duration_needs_a_unit_or_is_whole_seconds() {
         for (text, milliseconds) in [("60", 60_000), ("60s", 60_000), ("2m", 120_000), ("1m 500ms", 60_500)] {
             assert_eq!(span(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn both_spellings_of_one_moment() {
+    fn timestamp_formats_as_rfc3339_and_in_compact_form() {
         let at: Timestamp = "2026-11-22T20:16:55.123456Z".parse().unwrap();
         assert_eq!(rfc3339(at), "2026-11-22T20:16:55Z");
         assert_eq!(compact(at), "20261122T201655Z");

@@ -1,10 +1,10 @@
-//! What files are made with.
+//! Sets the process's file creation mask.
 
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-/// From now on nothing that this process and its children make can be written by others, whatever whoever started it
-/// allows. For main, before there is any other thread.
+/// Adds group and other write permission to the inherited umask, for this process and its children. Call it from `main`
+/// before any other thread starts.
 pub fn restrict() {
     let others = Mode::WGRP | Mode::WOTH;
     let before = umask(others);

@@ -1,12 +1,12 @@
-//! The names of variables that people give to an engine.
+//! Validates and parses the environment variables that the operator passes to an engine.
 
-/// Those that agents set themselves.
+/// Variables that the agent sets itself.
 const OWN: [&str; 5] = ["NATS_CLUSTER_NODE_INFO", "NATS_CLUSTER_REGISTRY", "JETSTREAM_DIR", "HOME", "TMPDIR"];
-/// And all that begin so.
+/// Prefix of further variables that are reserved for the agent.
 const MARK: &str = "FOREST_AGENT_";
 
-/// What is wrong with this name for a variable, in words that follow it; `None`: nothing. What is no name may be a
-/// value in the wrong place: nobody shows it.
+/// Returns why `name` is not allowed, as a phrase that follows the name, or `None` if it is allowed. Callers must not
+/// print an invalid name, because it may be a misplaced secret value.
 #[must_use]
 pub fn objection(name: &str) -> Option<&'static str> {
     if !is_name(name) {
@@ -18,7 +18,7 @@ pub fn objection(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Letters, digits and underscores, no digit first; 128 at most.
+/// Returns whether `text` is a valid name: 1 to 128 letters, digits and underscores, not starting with a digit.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
@@ -27,11 +27,11 @@ pub fn is_name(text: &str) -> bool {
         && !text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// The variables in the text of a file of `NAME=value` lines; a pair of quotes around a value is taken off, and what
-/// begins with `#` is a comment. `Err`: the number of the first line that is something else, and what is wrong with it.
+/// Parses a file of `NAME=value` lines. A pair of quotes around a value is removed, and lines that start with `#` are
+/// comments.
 ///
 /// # Errors
-/// As told.
+/// Returns the number of the first invalid line, starting at 1, and the reason.
 pub fn read(text: &str) -> Result<Vec<(&str, &str)>, (usize, &'static str)> {
     let lines = text.lines().map(str::trim).enumerate();
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_people_and_of_agents() {
+    fn invalid_and_reserved_variable_names_are_rejected() {
         for name in ["ANTHROPIC_API_KEY", "_x", "a1"] {
             assert_eq!(objection(name), None, "{name}");
         }
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read_as_shells_and_containers_write_them() {
+    fn env_file_accepts_shell_and_container_syntax() {
         let text = "# keys\n\nexport A=1\r\n  B=\"two words\"\nC='x=y'\nD=\nE=a\"b\"\nF=\"\n";
         let pairs = [("A", "1"), ("B", "two words"), ("C", "x=y"), ("D", ""), ("E", "a\"b\""), ("F", "\"")];
         assert_eq!(read(text), Ok(pairs.into()));

@@ -32,7 +32,7 @@ pub struct UnsupportedVersion {
     pub version: Option<Version>,
 }
 
-/// A version; what stands after its three numbers is of no account.
+/// A `major.minor.patch` version. Parsing ignores any pre-release or build suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Version {
@@ -41,7 +41,7 @@ pub struct Version {
     patch: u32,
 }
 
-/// A text that is no version.
+/// Error returned for a string that is not a version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no version, like 2.15.1")]
 pub struct NoVersion(String);
@@ -52,7 +52,7 @@ impl FromStr for Version {
     fn from_str(text: &str) -> Result<Self, NoVersion> {
         let wrong = || NoVersion(text.chars().take(40).collect());
         let numbers = text.strip_prefix('v').unwrap_or(text);
-        // 2.15.0-RC.1, 2.15.1+ds
+        // Drop suffixes, as in 2.15.0-RC.1 and 2.15.1+ds.
         let numbers = numbers.split(['-', '+', ' ']).next().unwrap_or_default();
         let parts: Result<Vec<u32>, _> = numbers.split('.').map(str::parse).collect();
         match parts.as_deref() {
@@ -82,16 +82,16 @@ impl fmt::Display for Version {
     }
 }
 
-/// What becomes of a store where another server follows on it.
+/// The compatibility of a server with a store that another version wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Succession {
-    /// It is at least as new as the newest that wrote there.
+    /// The server is at least as new as the newest version that wrote the store.
     Upward,
-    /// It is older, and reads all but streams and consumers that need more than this level of the API.
+    /// The server is older. It cannot load streams and consumers that require more than this JetStream API level.
     Downward(u32),
 }
 
-/// Since when servers offer which level of JetStream's API, as measured.
+/// The oldest version that was measured to support each JetStream API level.
 const LEVELS: [(Version, u32); 4] = [
     (Version::new(2, 15, 1), 5),
     (Version::new(2, 14, 6), 4),
@@ -100,13 +100,13 @@ const LEVELS: [(Version, u32); 4] = [
 ];
 
 impl Version {
-    /// This version.
+    /// Creates a version.
     #[must_use]
     pub const fn new(major: u32, minor: u32, patch: u32) -> Self {
         Self { major, minor, patch }
     }
 
-    /// Out of what `nats-server --version` prints.
+    /// Parses the output of `nats-server --version`.
     #[must_use]
     pub fn printed(output: &str) -> Option<Self> {
         let (_, version) = output.lines().next()?.split_once("nats-server: ")?;
@@ -142,25 +142,26 @@ impl Version {
         Err(UnsupportedVersion { binary: binary.to_string(), version: Some(self) })
     }
 
-    /// Do they differ in no more than their patch?
+    /// Returns whether both versions have the same major and minor number.
     #[must_use]
     pub fn is_of_minor(self, other: Self) -> bool {
         (self.major, self.minor) == (other.major, other.minor)
     }
 
-    /// The first two numbers, as people name it.
+    /// Returns `major.minor`, such as `2.15`.
     #[must_use]
     pub fn minor(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
 
-    /// The level of JetStream's API that it certainly offers: streams tell which one they need.
+    /// Returns the JetStream API level that this version is known to support. Streams record the level that they
+    /// require.
     #[must_use]
     pub fn level(self) -> u32 {
         LEVELS.iter().find(|(since, _)| self >= *since).map_or(0, |(_, level)| *level)
     }
 
-    /// What becomes of a store, of whose writers this is the newest, where `next` serves it.
+    /// Returns the compatibility of `next` with a store whose newest writer was this version.
     #[must_use]
     pub fn followed_by(self, next: Self) -> Succession {
         if next >= self { Succession::Upward } else { Succession::Downward(next.level()) }
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_read_as_servers_write_them_and_compare_by_number() {
+    fn versions_parse_from_server_output_and_compare_numerically() {
         assert_eq!(Version::printed("nats-server: v2.9.10\n"), Some(version("2.9.10")));
         assert_eq!(Version::printed("nats-server: v2.15.0-RC.1\n"), Some(version("2.15.0")));
         assert!(version("2.9.10") < version("2.10.0"));
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_follow_whom() {
+    fn older_version_is_a_downgrade_limited_to_its_api_level() {
         let follows = |writer: &str, next: &str| version(writer).followed_by(version(next));
         for (writer, next) in [("2.12.8", "2.12.8"), ("2.12.8", "2.15.1"), ("2.15.0", "2.15.1")] {
             assert_eq!(follows(writer, next), Succession::Upward);

@@ -1,4 +1,4 @@
-//! The commands of the user-data, on this machine: a real curl and a real sha256sum, on files of a temp directory.
+//! Runs the commands of the user data locally, with the real curl and sha256sum, in a temporary directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::{DIGEST, example, rendered};
 
-/// What has [`DIGEST`].
+/// The content whose SHA-256 is [`DIGEST`].
 const PROGRAM: &str = "hello\n";
 
 #[derive(Deserialize)]
@@ -27,7 +27,7 @@ struct File {
     content: String,
 }
 
-/// Answers one request, and tells its Authorization header.
+/// Serves one request. Returns the URL and a thread that yields the request's Basic credentials.
 fn server(status: &'static str) -> (String, thread::JoinHandle<Option<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/agent", listener.local_addr().unwrap());
@@ -49,8 +49,8 @@ fn server(status: &'static str) -> (String, thread::JoinHandle<Option<String>>) 
     (url, answering)
 }
 
-/// Runs the script that cloud-init makes of the commands, with every path below `dir` and the agent's URL `url`.
-/// TLS is left to the tests on virtual machines.
+/// Runs the script that cloud-init would generate, with all paths moved below `dir` and the agent downloaded from
+/// `url`. The VM tests cover TLS.
 fn script(dir: &Path, user_data: &str, url: &str) -> Output {
     let config: CloudConfig = serde_saphyr::from_str(user_data).unwrap();
     let here = |text: &str| {
@@ -77,7 +77,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn curl_gives_the_server_the_user_and_the_password_as_they_are() {
+fn curl_sends_the_user_and_password_unchanged() {
     for password in
         ["plain", "a\"b\\c", "$(reboot)`id`", "#: {x}", "tab\there", "päss 💥", " edges ", "\\n", "a,b:c'd"]
     {
@@ -92,17 +92,17 @@ fn curl_gives_the_server_the_user_and_the_password_as_they_are() {
 }
 
 #[test]
-fn what_has_the_right_digest_is_put_in_place_and_run() {
+fn download_with_the_right_digest_is_installed_and_run() {
     let dir = tempfile::tempdir().unwrap();
     let (url, _) = server("200 OK");
     let output = script(dir.path(), &rendered(&example()), &url);
-    // It is no program, so that running it is what fails.
+    // The file is not a real binary, so this error proves that it was run.
     assert!(text(&output.stderr).contains("hello: not found"), "{output:?}");
     assert_eq!(fs::read_to_string(dir.path().join("usr/local/bin/forest-agent")).unwrap(), PROGRAM);
 }
 
 #[test]
-fn what_has_another_digest_is_never_run() {
+fn download_with_a_wrong_digest_is_never_run() {
     let dir = tempfile::tempdir().unwrap();
     let other = rendered(&example()).replace(DIGEST, &"0".repeat(64));
     let (url, _) = server("200 OK");
@@ -114,7 +114,7 @@ fn what_has_another_digest_is_never_run() {
 }
 
 #[test]
-fn what_is_not_there_is_named_with_its_url_and_without_the_password() {
+fn failed_download_reports_the_url_but_not_the_password() {
     let dir = tempfile::tempdir().unwrap();
     let (url, _) = server("404 Not Found");
     let output = script(dir.path(), &rendered(&example()), &url);
@@ -127,7 +127,7 @@ fn what_is_not_there_is_named_with_its_url_and_without_the_password() {
     assert!(!said.contains("horse"), "{said}");
 }
 
-/// Base64, by a tool that every machine has.
+/// Decodes Base64 with the `base64` command.
 fn decoded(text: &str) -> String {
     let output =
         Command::new("sh").args(["-c", "printf %s \"$1\" | base64 -d", "sh", text]).output().unwrap();

@@ -1,4 +1,4 @@
-//! Whatever the values are, they arrive as they are, in files alone.
+//! Checks that arbitrary values reach the machine unchanged, and only in files.
 
 use forest_core::secret::Secret;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{example, rendered};
 
-/// The user-data as cloud-init takes it.
+/// The user data as cloud-init parses it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CloudConfig {
@@ -45,7 +45,7 @@ struct Share {
     username: String,
 }
 
-/// Texts that a shell, YAML or curl would read otherwise, and anything else.
+/// Generates strings that are special to a shell, YAML or curl, and arbitrary strings.
 fn nasty() -> impl Strategy<Value = String> {
     let pieces = prop::sample::select(vec![
         "'",
@@ -102,12 +102,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_global_rejects: 100_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn they_arrive_as_they_are(password in nasty(), username in nasty(), below in nasty()) {
+    fn hostile_values_reach_their_files_unchanged_and_never_the_commands(password in nasty(), username in nasty(), below in nasty()) {
         let mut plan = example();
         plan.share.password = Secret::from(password.clone());
         plan.share.username = username.clone();
         plan.share.source = format!("//box.example/backup/x{below}");
-        // What is refused by name is another test's.
+        // Another test covers rejected values.
         prop_assume!(plan.render().is_ok());
         let config = CloudConfig::of(&rendered(&plan));
         prop_assert_eq!(config.file("/etc/morpheus/storagebox.password"), &password);

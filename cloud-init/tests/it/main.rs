@@ -1,6 +1,6 @@
-//! What a machine is told, as cloud-init, curl and the agent read it.
+//! Tests of the user data as cloud-init, curl and the agent read it.
 
-// Marked as tests, so that their helpers may unwrap as tests do.
+// `cfg(test)` allows the helpers in these modules to unwrap.
 #[cfg(test)]
 mod fetch;
 #[cfg(test)]
@@ -14,7 +14,7 @@ use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 
-/// The user-data of a node on a StorageBox, nothing left out.
+/// Returns the user data inputs of a NimsForest node that uses a StorageBox.
 fn example() -> UserData {
     UserData {
         forest: "grove".parse().expect("an id"),

@@ -1,4 +1,4 @@
-//! How it looks, and what is refused.
+//! Snapshot, size and validation tests of the user data.
 
 use forest_cloud_init::{Engine, Fetch, UserData};
 use forest_core::program::EngineKind;

@@ -1,4 +1,4 @@
-//! What JetStream holds, as each node tells it of itself.
+//! JetStream usage and stream state, as each node reports them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,74 +9,74 @@ use serde::{Deserialize, Serialize};
 use super::HealthReport;
 use crate::size;
 
-/// What JetStream holds on a node.
+/// JetStream usage on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JetStreamReport {
-    /// Bytes in files.
+    /// File storage in use, in bytes.
     pub storage_bytes: u64,
-    /// How many it may take.
+    /// File storage limit, in bytes.
     pub storage_limit_bytes: u64,
-    /// Bytes in memory.
+    /// Memory storage in use, in bytes.
     pub memory_bytes: u64,
-    /// Streams with a copy here.
+    /// Number of streams with a replica on this node.
     pub streams: u64,
-    /// Their consumers.
+    /// Number of consumers of those streams.
     pub consumers: u64,
-    /// Their messages.
+    /// Number of messages in those streams.
     pub messages: u64,
-    /// Streams with a copy here that nobody leads: they take nothing in.
+    /// Number of streams with a replica on this node and no leader. They accept no messages.
     pub leaderless: u64,
-    /// Copies on other nodes, of streams led here, that have not all that the leader has.
+    /// Number of replicas on other nodes that are not current, for the streams that this node leads.
     pub behind: u64,
-    /// The streams with a copy here, at most [`Self::MOST`]: those first that nobody leads, then those that this node leads, of
-    /// each kind the largest first. Empty for callers who are neither on this host nor peers.
+    /// Up to [`Self::MOST`] streams with a replica on this node. Leaderless streams come first, then those that this
+    /// node leads, each group largest first. Empty for callers that are neither local nor peers.
     pub details: Vec<StreamReport>,
 }
 
 impl JetStreamReport {
-    /// So many streams are told one by one.
+    /// Maximum number of streams that are listed individually.
     pub const MOST: usize = 50;
 
-    /// Has each of its streams been told one by one?
+    /// Returns whether `details` lists all of the node's streams.
     #[must_use]
     pub fn tells_all(&self) -> bool {
         usize::try_from(self.streams).is_ok_and(|all| all <= self.details.len())
     }
 
-    /// What lies in files, and how much may: "1.2 MB of 10.0 GB".
+    /// Formats file storage usage and limit, such as "1.2 MB of 10.0 GB".
     #[must_use]
     pub fn stored(&self) -> String {
         format!("{} of {}", size::human(self.storage_bytes), size::human(self.storage_limit_bytes))
     }
 }
 
-/// A stream, as its leader sees it.
+/// State of one stream, as its leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamReport {
-    /// Its name; that of another account's bears the account's: `ACCOUNT/STREAM`.
+    /// The stream name. A stream of another account is named `ACCOUNT/STREAM`.
     pub name: String,
-    /// The node that leads it; `null`: nobody does.
+    /// The leader's node id, or `null` if the stream has no leader.
     pub leader: Option<String>,
-    /// How many messages there are.
+    /// Number of messages.
     pub messages: u64,
-    /// Their bytes.
+    /// Total size of the messages, in bytes.
     pub bytes: u64,
-    /// The other copies. Only the leader tells of them all; another node of its own.
+    /// The follower replicas. The leader reports all of them, and any other node reports only its own.
     pub copies: Vec<CopyReport>,
 }
 
-/// A copy of a stream beside its leader's.
+/// A follower replica of a stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReport {
-    /// Where it is.
+    /// The node that hosts the replica.
     pub node_id: String,
-    /// Has it all that the leader has?
+    /// Whether the replica has caught up with the leader.
     pub current: bool,
-    /// How many changes it is behind.
+    /// Number of operations by which the replica lags behind the leader.
     pub lag: u64,
 }
 
-/// All streams that these nodes tell of, each once: those first that nobody leads, then the largest.
+/// Merges the streams of all reports, listing each stream once. Leaderless streams come first, then the largest.
 #[must_use]
 pub fn streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<StreamReport> {
     let mut streams: BTreeMap<&str, StreamReport> = BTreeMap::new();
@@ -85,7 +85,7 @@ pub fn streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<S
             let leads = stream.leader.as_ref() == Some(&report.node_id);
             match streams.entry(&stream.name) {
                 Entry::Vacant(place) => drop(place.insert(stream.clone())),
-                // Its leader knows best.
+                // The leader's report is authoritative.
                 Entry::Occupied(mut known) if leads => drop(known.insert(stream.clone())),
                 Entry::Occupied(mut known) => known.get_mut().learn(stream),
             }
@@ -97,7 +97,7 @@ pub fn streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<S
 }
 
 impl StreamReport {
-    /// Takes in what a node says that does not lead it: who does, as far as nobody knew, and that it has a copy.
+    /// Merges a follower's report: its replica, and the leader if none is known yet.
     fn learn(&mut self, other: &Self) {
         if self.leader.is_none() {
             self.leader.clone_from(&other.leader);
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
     use crate::health::CheckName;
 
-    /// Of a node that tells of these streams, with their leaders and sizes.
+    /// Builds a health report that lists these (name, leader, bytes) streams.
     fn report(streams: &[(&str, Option<&str>, u64)]) -> HealthReport {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let checks: serde_json::Map<_, _> =
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_several_nodes_tell_of_is_there_once_and_those_without_a_leader_come_first() {
+    fn streams_are_deduplicated_and_leaderless_ones_come_first() {
         let one = report(&[("ORDERS", None, 5), ("LOST", None, 1)]);
         let two = report(&[("ORDERS", Some("n2"), 5), ("LARGE", Some("n2"), 9), ("LOST", None, 1)]);
         for both in [[&one, &two], [&two, &one]] {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn while_its_leader_is_silent_those_that_have_a_copy_tell_of_them() {
+    fn follower_reports_are_merged_when_the_leader_does_not_report() {
         let mut told = [report(&[("ORDERS", Some("n9"), 5)]), report(&[("ORDERS", None, 5)])];
         for (n, report) in told.iter_mut().enumerate() {
             let copy = CopyReport { node_id: format!("n{n}"), current: true, lag: 0 };

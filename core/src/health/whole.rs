@@ -1,9 +1,11 @@
-//! How a whole forest is, and what each node is to it, by what they say.
+//! Derives the status of a forest and the roles of its nodes from their health reports.
 
 use super::{HealthReport, Role, Status};
 
-/// A forest passes if all its nodes do, and fails if fewer than a majority work: JetStream then has no quorum.
-/// A node works if its agent answers and does not say `fail`.
+/// Returns the forest's status. It is `pass` if all nodes pass, and `fail` if fewer than a majority work, because
+/// JetStream then has no quorum.
+///
+/// A node works if its agent responds (the status is not `None`) and does not report `fail`.
 #[must_use]
 pub fn verdict(nodes: &[Option<Status>]) -> Status {
     let works = |status: &&Option<Status>| matches!(status, Some(Status::Pass | Status::Warn));
@@ -17,7 +19,8 @@ pub fn verdict(nodes: &[Option<Status>]) -> Status {
     }
 }
 
-/// What a node is to the others, in words; `leads`: is it the leader, also by what others say of one that is silent?
+/// Returns a node's role labels. `leads` is separate from the report, because other nodes may name an unreachable node
+/// as the leader.
 #[must_use]
 pub fn duties(report: Option<&HealthReport>, leads: bool) -> Vec<&'static str> {
     let role = report.map(|report| report.role).unwrap_or_default();

@@ -1,9 +1,11 @@
-//! The one way by which files of the share are opened. Others write there, so what stands under a name may be anything:
-//! a symbolic link that leads out of the directory, a pipe that holds up its reader for ever, a file of gigabytes.
+//! Opens files on the share safely. All access to the share's files goes through this module.
 //!
-//! So a path is followed beneath the directory alone, through no symbolic link at any level; nothing is waited for;
-//! and what is no regular file is refused, by name. The directory itself is the caller's, who may have come to it by
-//! whatever links the configuration names.
+//! Other machines write to the share, so a name may refer to anything: a symbolic link that escapes the directory, a
+//! pipe that blocks its reader forever, or a file of several gigabytes.
+//!
+//! A path is therefore resolved only beneath the base directory, without following a symbolic link at any level.
+//! Opening never blocks, and anything but a regular file is rejected with an error that names its type. The caller
+//! opens the base directory, and may follow the links in the configured path to do so.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
@@ -20,19 +22,19 @@ const ALWAYS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFO
 const WAY: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
-/// Why what stands there is not read; an [`io::Error`] carries it.
+/// The reason for refusing to read a path. It is returned inside an [`io::Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// Something else than a regular file.
+    /// The path is not a regular file. The value describes its type.
     #[error("{0} stands there, and no regular file")]
     NoFile(&'static str),
-    /// More than any document of ours.
+    /// The file is larger than any valid document. The value is its size in bytes.
     #[error("{0} bytes, and {MAX_BYTES} are the most")]
     TooBig(u64),
 }
 
 impl Unfit {
-    /// The one that `err` carries.
+    /// Extracts the reason from `err`, if it has one.
     #[must_use]
     pub fn of(err: &io::Error) -> Option<Self> {
         err.get_ref()?.downcast_ref().copied()
@@ -45,10 +47,10 @@ impl From<Unfit> for io::Error {
     }
 }
 
-/// Opens the regular file at `path` beneath `dir`. `mode` is that of a file which `flags` let it make.
+/// Opens the regular file at `path` beneath `dir`. `mode` applies only if `flags` create the file.
 ///
 /// # Errors
-/// What the system answers, or [`Unfit::NoFile`].
+/// Returns the system error, or [`Unfit::NoFile`] if the path is not a regular file.
 pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let dir = dir.as_fd();
     let mode = if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() };
@@ -56,7 +58,8 @@ pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result
         Ok(fd) => regular(File::from(fd)),
         Err(Errno::LOOP) => Err(Unfit::NoFile("a symbolic link").into()),
         Err(Errno::ISDIR) => Err(Unfit::NoFile("a directory").into()),
-        // So the system refuses some of what is no file; no link is on the way, as it has just seen.
+        // Some special files fail with these errors. `statat` is safe here, because the open just found no link in the
+        // path.
         Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS)) => {
             let found = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
             let other = found.ok().and_then(|stat| other(FileType::from_raw_mode(stat.st_mode)));
@@ -66,26 +69,26 @@ pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result
     }
 }
 
-/// The directory at `path` beneath `dir`.
+/// Opens the directory at `path` beneath `dir`.
 ///
 /// # Errors
-/// What the system answers.
+/// Returns the system error.
 pub fn open_dir(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
     let path = if path.is_empty() { "." } else { path };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | ALWAYS;
     Ok(resolve(dir.as_fd(), path, flags, Mode::empty())?)
 }
 
-/// All of the file at `path` beneath `dir`, which is opened by `mode`: for reading, or for more.
+/// Reads the whole file at `path` beneath `dir`, opening it with the access mode `mode`.
 ///
 /// # Errors
-/// As [`open`], or [`Unfit::TooBig`], once no more than that was read.
+/// Fails like [`open`], or with [`Unfit::TooBig`]. At most one byte more than the size limit is read.
 pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     let file = open(dir, path, mode, Mode::empty())?;
     let size = file.metadata()?.len();
     let mut bytes = Vec::new();
     if size <= MAX_BYTES {
-        // One more than it has: then its end is found without more room.
+        // The extra byte lets the read detect the end of the file without growing the buffer.
         bytes.reserve_exact(usize::try_from(size + 1).unwrap_or_default());
         file.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
     }
@@ -93,11 +96,13 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     if size > MAX_BYTES { Err(Unfit::TooBig(size).into()) } else { Ok(bytes) }
 }
 
-/// Opens a file for reading that the configuration names by its whole path, such as a program on the share: links are
-/// followed, as its owner has laid them, and still nothing but a regular file is opened, nor waited for.
+/// Opens a file whose full path comes from the configuration, such as a binary on the share, for reading.
+///
+/// Symbolic links are followed, because the operator chose the path. Opening still never blocks and accepts only a
+/// regular file.
 ///
 /// # Errors
-/// What the system answers, or [`Unfit::NoFile`].
+/// Returns the system error, or [`Unfit::NoFile`] if the path is not a regular file.
 pub fn open_named(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or_default();
     regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)
@@ -110,7 +115,7 @@ fn regular(file: File) -> io::Result<File> {
     }
 }
 
-/// What it is, where it is no regular file.
+/// Describes a file type, or returns `None` for a regular file.
 fn other(kind: FileType) -> Option<&'static str> {
     Some(match kind {
         FileType::RegularFile => return None,
@@ -124,13 +129,13 @@ fn other(kind: FileType) -> Option<&'static str> {
 
 fn resolve(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
     match rustix::fs::openat2(dir, path, flags, mode, WAY) {
-        // A kernel before 5.6 does not know the call, and some sandboxes forbid what they do not know.
+        // Kernels before 5.6 have no `openat2`, and some sandboxes deny system calls that they do not know.
         Err(Errno::NOSYS | Errno::PERM) => walk(dir, path, flags, mode),
         opened => opened,
     }
 }
 
-/// The same by the means of every kernel: one level after the other, no link followed at any.
+/// Fallback for `openat2`: opens one path component at a time, without following links.
 fn walk(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(Errno::XDEV);

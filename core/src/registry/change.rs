@@ -1,5 +1,4 @@
-//! The pure changes to a registry: what one does and says, and the two smallest, taking an entry out and burying
-//! a node.
+//! The result type of a registration, and the pure functions that remove entries and add or remove tombstones.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -8,21 +7,21 @@ use super::model::{Registry, object_in};
 use crate::id::{ForestId, NodeId};
 use crate::time::rfc3339;
 
-/// What a claim does to the registry.
+/// The effect of a registration on the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The entry is new.
+    /// The node's entry is added.
     Add,
-    /// The node's entry is changed.
+    /// The node's existing entry is updated.
     Update,
-    /// Entries with these ids make way.
+    /// The node's entry replaces the entries with these ids.
     Replace(Vec<String>),
-    /// The entry stands as it should.
+    /// The entry is already up to date.
     None,
 }
 
 impl Action {
-    /// The word for `register --json`.
+    /// Returns the name used by `register --json`.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -34,18 +33,18 @@ impl Action {
     }
 }
 
-/// A claim, worked out.
+/// The computed result of a registration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// The registry afterwards; `None` where nothing changes.
+    /// The updated registry, or `None` if nothing changes.
     pub registry: Option<Registry>,
-    /// What is done.
+    /// The kind of change.
     pub action: Action,
-    /// The node's entry as it stands afterwards.
+    /// The node's entry after the change.
     pub entry: Value,
 }
 
-/// The claim's outcome; the time is noted only together with something else.
+/// Builds the result of a registration. `updated_at` changes only if something else has changed.
 pub(super) fn finish(
     before: &Registry,
     mut after: Registry,
@@ -60,7 +59,7 @@ pub(super) fn finish(
     Change { registry: Some(after), action, entry }
 }
 
-/// The registry without the node's entry; `None` where there is none.
+/// Returns the registry without the node's entry, or `None` if the node has no entry.
 #[must_use]
 pub fn remove_entry(
     registry: &Registry,
@@ -77,7 +76,8 @@ pub fn remove_entry(
     Some(next)
 }
 
-/// The registry with a tombstone for the node; `None` where one stands already, whose time is kept.
+/// Returns the registry with a tombstone for the node, or `None` if it already has one. An existing tombstone keeps its
+/// time.
 #[must_use]
 pub fn bury(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
     if registry.tombstone(forest, node).is_some() {
@@ -89,7 +89,7 @@ pub fn bury(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestam
     Some(next)
 }
 
-/// The registry without the node: a tombstone for it, and no entry. `None` where it stands so.
+/// Returns the registry with a tombstone for the node and without its entry, or `None` if nothing changes.
 #[must_use]
 pub fn take_out(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
     let buried = bury(registry, forest, node, now);
@@ -97,7 +97,8 @@ pub fn take_out(registry: &Registry, forest: &ForestId, node: &NodeId, now: Time
     gone.or(buried)
 }
 
-/// The registry in which the node may register itself again; `None` where nothing keeps it from that.
+/// Returns the registry without the node's tombstone, so that the node can register again. Returns `None` if there is
+/// no tombstone.
 #[must_use]
 pub fn readmit(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
     registry.tombstone(forest, node)?;

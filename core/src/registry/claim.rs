@@ -1,8 +1,8 @@
-//! The pure change by which a node puts its own entry as it should be.
+//! Registration: the pure function that brings a node's own registry entry up to date.
 //!
-//! An agent owns its own entry and nothing else. It takes another's place only where that one is certainly not
-//! a live node of another instance; what it cannot know without asking the network it hands back as
-//! [`ClaimError::NeedsProbe`], so that the asking is done outside the lease.
+//! An agent owns only its own entry. It replaces another entry only if that entry certainly does not belong to a live
+//! node of another instance. If deciding this requires network access, the function returns [`ClaimError::NeedsProbe`],
+//! so that the caller can probe without holding the lease.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,46 +23,46 @@ use crate::reason::Reason;
 use crate::time::rfc3339;
 use crate::version::Version;
 
-/// So many entries in the way are asked at a time, however many there are: each leads to a connection.
+/// Maximum number of conflicting entries to probe at a time. Each probe opens a connection.
 const MOST_ASKED: usize = 64;
 
-/// What a node wants its entry to say, and what it knows of others. Written down it is an intent, which another node may carry
-/// out (`intent.rs`).
+/// The desired content of a node's entry, plus probe results for conflicting entries. Serialized, it is an intent that
+/// another node may apply in a group commit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Claim {
     /// The node's forest.
     pub forest: ForestId,
-    /// The node.
+    /// The node id.
     pub node: NodeId,
-    /// Its address.
+    /// The node's address.
     pub address: Address,
-    /// From which others it may send, those first that matter most.
+    /// Additional source addresses that the node may use, most important first.
     pub sends_from: Vec<Address>,
-    /// Its installation: a digest of machine-id and state_dir.
+    /// The instance id: a digest of machine-id and state_dir.
     pub instance: String,
-    /// Its ports; those that are not the default ones go into the entry.
+    /// The node's ports. Only non-default ports are written to the entry.
     pub ports: Ports,
-    /// The newest server that wrote its store; `None`: not known, and what the entry says stays.
+    /// The newest nats-server version that wrote the node's store. If `None` (unknown), the entry keeps its value.
     pub engine_version: Option<Version>,
-    /// An older one, with which a person has gone on there.
+    /// An older version to which the operator has accepted a downgrade.
     pub engine_accepted: Option<Version>,
     /// The time of the change.
     pub now: Timestamp,
-    /// Which other entries were asked whether they live.
+    /// Results of liveness probes of conflicting entries.
     #[serde(skip)]
     pub probes: Probes,
 }
 
-/// The ports of a node that others use.
+/// The ports on which other machines reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
     /// NATS routes.
     pub cluster: u16,
     /// NATS monitoring.
     pub monitor: u16,
-    /// The agent's HTTP.
+    /// The agent's HTTP server.
     pub health: u16,
-    /// Does that one speak TLS as well? `None`: not known, and what the entry says stays.
+    /// Whether the agent's port also serves TLS. If `None` (unknown), the entry keeps its value.
     pub https: Option<bool>,
 }
 
@@ -73,25 +73,25 @@ impl Default for Ports {
 }
 
 impl Claim {
-    /// The claim as an intent: what a node that has to wait for the registry leaves word of.
+    /// Serializes the registration as an intent, which a waiting node submits for the lease holder to apply.
     #[must_use]
     pub fn intent(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
 
-/// Answers of entries that were asked at their address whether they live. An answer holds for the entry as it
-/// was asked: the same id, address and instance.
+/// Results of liveness probes of registry entries. A result applies only while the entry has the same id, address and
+/// instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Probes(BTreeMap<(String, String, Option<String>), bool>);
 
 impl Probes {
-    /// Notes whether `entry` answered.
+    /// Records whether `entry` responded.
     pub fn note(&mut self, entry: &Entry, answered: bool) {
         self.0.insert(Self::key(entry), answered);
     }
 
-    /// Whether `entry` answered; `None`: it was not asked.
+    /// Returns whether `entry` responded, or `None` if it was not probed.
     #[must_use]
     pub fn answered(&self, entry: &Entry) -> Option<bool> {
         self.0.get(&Self::key(entry)).copied()
@@ -102,35 +102,35 @@ impl Probes {
     }
 }
 
-/// Why an entry cannot be claimed.
+/// Error returned when a node cannot register.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClaimError {
-    /// The node was taken out on purpose.
+    /// The node has a tombstone, because it was removed deliberately.
     #[error("node {node} was removed from forest {forest} on purpose, {since}")]
     Removed {
-        /// The forest.
+        /// The forest id.
         forest: ForestId,
-        /// The node.
+        /// The node id.
         node: NodeId,
-        /// RFC 3339.
+        /// Time of the removal, RFC 3339.
         since: String,
     },
     /// A live node of another instance has the same id.
     #[error("another node answers under the id {id}: {other}", id = .0.id, other = Named(.0))]
     IdConflict(Box<Entry>),
-    /// Another machine lives with the very identity of this one: its copy, or what it was copied from.
+    /// Another live machine has the same identity, because one of the two is a clone of the other.
     #[error("a copy of this node lives: {other}, which is the same machine-id and state directory", other = Named(.0))]
     Copy(Box<Entry>),
     /// A live node of another instance has the same address.
     #[error("another node answers at the address {ip}: {other}", ip = .0.ip, other = Named(.0))]
     AddressConflict(Box<Entry>),
-    /// These entries stand in the way, and perhaps more; ask whether they live, then try again.
+    /// These entries conflict, and there may be more. The caller must probe them and retry.
     #[error("{} other entries stand in the way and were not asked yet whether they live", .0.len())]
     NeedsProbe(Vec<Entry>),
 }
 
 impl ClaimError {
-    /// The stable code.
+    /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
@@ -151,10 +151,11 @@ impl std::fmt::Display for Named<'_> {
     }
 }
 
-/// Puts the node's entry as it should be.
+/// Adds or updates the node's entry.
 ///
 /// # Errors
-/// [`ClaimError`] where the entry is not the node's to have, or where that must be asked first.
+/// Returns [`ClaimError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting entries must
+/// be probed first.
 pub fn claim(registry: &Registry, claim: &Claim) -> Result<Change, ClaimError> {
     if let Some(since) = registry.tombstone(&claim.forest, &claim.node) {
         let (forest, node) = (claim.forest.clone(), claim.node.clone());
@@ -183,8 +184,8 @@ pub fn claim(registry: &Registry, claim: &Claim) -> Result<Change, ClaimError> {
     Ok(finish(registry, next, claim.now, action(mine.is_some(), gone), entry))
 }
 
-/// Notes in the forest's record, where it has one, the newest server that its nodes live by: who adds a node knows it
-/// without asking them.
+/// Stores the highest engine version of the forest's nodes in the forest record, if there is one. A command that adds a
+/// node can then read the version without querying the nodes.
 fn note_engine(registry: &mut Registry, forest: &ForestId) {
     let newest = registry.entries(forest).iter().filter_map(Entry::engine).max();
     if let Some(newest) = newest.filter(|_| registry.forest(forest).is_some()) {
@@ -200,13 +201,16 @@ fn action(known: bool, gone: Vec<String>) -> Action {
     }
 }
 
-/// An entry that cannot stay beside the claimed one: the same id, or the same address.
+/// Returns whether `entry` has the same id or address as the registering node.
 fn stands_in_way(entry: &Entry, claim: &Claim) -> bool {
     entry.id == claim.node.as_str() || entry.address() == Some(claim.address)
 }
 
-/// Entries without an instance were written by earlier tools, and those with ours by ourselves: they make way,
-/// or are adopted. Any other must have been asked, and so must our own where it tells of another address.
+/// Checks that all conflicting entries may be replaced.
+///
+/// Entries without an instance come from legacy tools, and entries with this node's instance are its own. Both are
+/// replaced or adopted. Any other entry must have been probed, and so must the node's own entry if it names another
+/// address.
 fn check_conflicts(entries: &[Entry], claim: &Claim) -> Result<(), ClaimError> {
     let is_foreign = |entry: &Entry| entry.instance().is_some_and(|instance| instance != claim.instance);
     let in_way = entries.iter().filter(|entry| stands_in_way(entry, claim));
@@ -228,8 +232,10 @@ fn check_conflicts(entries: &[Entry], claim: &Claim) -> Result<(), ClaimError> {
     if unasked.is_empty() { Ok(()) } else { Err(ClaimError::NeedsProbe(unasked)) }
 }
 
-/// Who else may live by our own entry: whoever is at its address, where that is not ours, or at the one that a copy left
-/// in it. Our address may have changed, and then nobody is there, or we are.
+/// Returns the entry to probe for a clone of this node: the own entry if it has a different address, or else the
+/// address that a clone recorded in it.
+///
+/// The node's address may simply have changed. In that case the old address is unused or still reaches this node.
 fn copy(entry: &Entry, claim: &Claim) -> Option<Entry> {
     if entry.id != claim.node.as_str() || entry.instance().is_none() {
         return None;
@@ -244,8 +250,10 @@ fn copy(entry: &Entry, claim: &Claim) -> Option<Entry> {
     Some(copy)
 }
 
-/// The registry in which the node's entry, which another machine of the same identity lives by, tells where this one is,
-/// so that the other knows; `None`: it tells of one already, or is no such entry.
+/// Records this machine's address in the node's entry while a clone with the same identity uses that entry, so that the
+/// clone also detects the conflict.
+///
+/// Returns `None` if there is no such entry, or if it already records a clone.
 #[must_use]
 pub fn tell_of_copy(registry: &Registry, claim: &Claim) -> Option<Registry> {
     let entries = registry.entries(&claim.forest);
@@ -261,12 +269,12 @@ pub fn tell_of_copy(registry: &Registry, claim: &Claim) -> Option<Registry> {
     Some(next)
 }
 
-/// The node's entry: what it owns is set, all else is kept as found.
+/// Builds the node's entry. Sets the keys that the node owns and preserves all others.
 fn updated(found: Option<&Map<String, Value>>, claim: &Claim) -> Value {
     let mut entry = found.cloned().unwrap_or_default();
     let ip = claim.address.to_string();
     let (family, other) = if claim.address.ip().is_ipv6() { ("ipv6", "ipv4") } else { ("ipv4", "ipv6") };
-    // The address of the other family is kept where others wrote it, not where it was the node's `ip` of before.
+    // Keep an address of the other family if another program wrote it. Drop it if it is the node's previous `ip`.
     if entry.get(other).is_some_and(|value| Some(value) == entry.get("ip")) {
         entry.shift_remove(other);
     }

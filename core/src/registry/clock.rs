@@ -1,21 +1,22 @@
-//! Time as the algorithm sees it, behind a trait, so that a stale limit costs a test no time.
+//! The clock abstraction of the update algorithm, which lets tests skip long timeouts.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The three things the algorithm asks of time.
+/// The time operations that the update algorithm needs.
 pub trait Clock: Send + Sync {
-    /// Time since boot, suspension included: a host that slept has let its lease pass, and must know it.
+    /// Returns the time since boot. It includes suspension, because a resumed host must notice that its lease has
+    /// expired.
     fn boottime(&self) -> Duration;
-    /// The time of day, for what people read.
+    /// Returns the wall-clock time, for timestamps.
     fn now(&self) -> Timestamp;
-    /// Waits.
+    /// Blocks for `span`.
     fn sleep(&self, span: Duration);
 }
 
-/// The machine's own clock.
+/// The system clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
@@ -38,8 +39,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// Pauses that grow from `min` to `max`, each spread from half to one and a half of its length, so that waiters
-/// do not look in step.
+/// Exponential backoff from `min` to `max`. Each delay is multiplied by a random factor from 0.5 to 1.5, so that
+/// waiters do not poll in lockstep.
 pub(super) struct Backoff {
     next: Duration,
     max: Duration,
@@ -50,7 +51,7 @@ impl Backoff {
         Self { next: min, max }
     }
 
-    /// Waits the next pause.
+    /// Sleeps for the next delay.
     pub(super) fn wait(&mut self, clock: &dyn Clock) {
         clock.sleep(self.next.mul_f64(rand::random_range(0.5..1.5)));
         self.next = (self.next * 2).min(self.max);
@@ -63,7 +64,7 @@ mod tests {
     use crate::testing::VirtualClock;
 
     #[test]
-    fn pauses_grow_to_the_longest_and_take_no_real_time() {
+    fn backoff_doubles_up_to_the_maximum_with_jitter() {
         let clock = VirtualClock::new(Timestamp::UNIX_EPOCH);
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(4));
         let mut last = Duration::ZERO;
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_clock_runs() {
+    fn system_clock_advances_during_sleep() {
         let before = SystemClock.boottime();
         SystemClock.sleep(Duration::from_millis(1));
         assert!(SystemClock.boottime() >= before + Duration::from_millis(1));

@@ -1,12 +1,14 @@
-//! Putting a document in place: the last steps of an update, and the only ones that write what others read.
+//! Commits a document. These last steps of an update are the only ones that write the files that readers use.
 
 use super::document::Files;
 use super::door::{Base, DoorError, Kind, Publish, optional};
 use super::lease::{Context, Lease};
 
-/// Steps 4 and 5; `false`: the lease was lost, or what stands there is another's. Of the document and its copy the one
-/// that is good stays until the other is: where the copy is `restored`, the document comes first, since a holder who
-/// dies while a file is replaced may leave none in its place.
+/// Runs steps 4 and 5 of the update algorithm. Returns `false` if the lease was lost or another writer replaced the
+/// document.
+///
+/// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
+/// good copy is replaced last. When restoring from the copy (`restored`), the document is therefore written first.
 pub(super) fn put(
     cx: &Context<'_>,
     lease: &Lease<'_>,
@@ -19,7 +21,7 @@ pub(super) fn put(
         return Ok(false);
     }
     let (good, json) = (lease.good(), lease.json());
-    // Both are staged before either is published: a full disk is met before anything is replaced.
+    // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
     for staged in [&good, &json] {
         if optional(cx.door.stage(staged, bytes))?.is_none() {
             return Ok(false);
@@ -49,8 +51,8 @@ pub(super) fn put(
     holds(cx, &files.file, bytes)
 }
 
-/// Publishes; what is refused only for a moment is tried again, for as long as the lease may be used: a server may
-/// refuse to touch a file that somebody has open.
+/// Publishes a staged file, retrying transient errors until the lease's hold time expires. A server may refuse to
+/// replace a file that a client has open.
 fn published(cx: &Context<'_>, lease: &Lease<'_>, publish: &Publish<'_>) -> Result<(), DoorError> {
     let mut backoff = cx.backoff();
     loop {
@@ -64,7 +66,8 @@ fn published(cx: &Context<'_>, lease: &Lease<'_>, publish: &Publish<'_>) -> Resu
     }
 }
 
-/// What a server says while somebody has the file open: that staging was allowed is known.
+/// Returns whether a server may report `kind` for a file that is open. Staging has succeeded, so write permission is
+/// not the cause.
 fn may_pass(kind: Kind) -> bool {
     matches!(kind, Kind::Denied | Kind::Exists | Kind::Other)
 }

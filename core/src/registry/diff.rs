@@ -1,9 +1,9 @@
-//! The picture of a change: a unified diff of the file's text, for `register --dry-run`.
+//! Renders a registry change as a unified diff, for `register --dry-run`.
 
 use similar::TextDiff;
 
-/// The unified diff that turns `before` into `after`, three lines of context; empty where they are equal.
-/// `path` names the file in both of its header lines.
+/// Returns the unified diff from `before` to `after` with three lines of context, or an empty string if they are equal.
+/// Both header lines name `path`.
 #[must_use]
 pub fn unified(path: &str, before: &str, after: &str) -> String {
     TextDiff::from_lines(before, after).unified_diff().context_radius(3).header(path, path).to_string()
@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shows_what_changes_and_nothing_where_nothing_does() {
+    fn diff_shows_changed_lines_and_is_empty_for_equal_input() {
         assert_eq!(unified("r.json", "a\n", "a\n"), "");
         assert_eq!(
             unified("r.json", "a\nb\n", "a\nc\n"),

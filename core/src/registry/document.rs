@@ -1,27 +1,27 @@
-//! What the update algorithm knows of a file's content: a document that is parsed and rendered, and the names
-//! of the files that belong to it. The registry is one; a forest's secrets are another.
+//! The update algorithm's view of a shared file: a document that can be parsed and rendered, and the names of its
+//! files. The registry and each forest's cluster record are documents.
 
 use super::door::MAX_BYTES;
 
-/// The most commas and opening brackets in a document: what some thousands of nodes have. Each may stand for a value
-/// that takes a hundred times its two or three bytes once it is read.
+/// Maximum number of commas and opening brackets in a document, enough for a few thousand nodes. Each may represent a
+/// value whose two or three bytes take a hundred times as much memory once parsed.
 const MOST_PARTS: usize = 50_000;
 
-/// Why a file's content is not the document it should be, in words for a person. It quotes no values of the
-/// file, which may be secret: only keys and positions.
+/// A human-readable description of why a file is not a valid document. It names only keys and positions, because values
+/// may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Corrupt(pub String);
 
 impl Corrupt {
-    /// An empty file where there has been a document.
+    /// Returns the error for a document file that is empty.
     pub(super) fn empty() -> Self {
         Self("empty".to_owned())
     }
 }
 
-/// Is the text small enough to be read, by everybody, in little memory? Whoever writes asks as well, so that nobody
-/// ever writes what is then refused.
+/// Checks that the content is small enough to parse in little memory. Writers check it too, so that they never write a
+/// document that readers reject.
 pub(crate) fn fits(bytes: &[u8]) -> Result<(), Corrupt> {
     if bytes.len() as u64 > MAX_BYTES {
         return Err(Corrupt(format!("too big: {} bytes, and {MAX_BYTES} are the most", bytes.len())));
@@ -44,42 +44,42 @@ pub(crate) fn fits(bytes: &[u8]) -> Result<(), Corrupt> {
 
 /// The content of one shared file.
 pub trait Document: Clone {
-    /// Reads the document from a file's bytes.
+    /// Parses the document from a file's bytes.
     ///
     /// # Errors
-    /// [`Corrupt`] where the bytes are not such a document.
+    /// Returns [`Corrupt`] if the bytes are not a valid document.
     fn parse(bytes: &[u8]) -> Result<Self, Corrupt>;
 
-    /// The file's whole text.
+    /// Returns the complete file content.
     fn render(&self) -> String;
 
-    /// What a missing file stands for.
+    /// Returns the document that represents a missing file.
     fn empty() -> Self;
 
-    /// The same as it is written in place of `before`: every text counts on from the one that it replaces, so that of
-    /// two copies the newer one is known.
+    /// Returns the document with its revision advanced past that of `before`, which it replaces. Revisions identify the
+    /// newer of two copies.
     #[must_use]
     fn counted(self, before: &Self) -> Self;
 
-    /// The document with what `copy` of it knows and it has lost; `None`: nothing.
+    /// Returns the document with lost data repaired from `copy`, or `None` if nothing was lost.
     fn recalled(&self, copy: &Self) -> Option<Self>;
 
-    /// The document with what another updater has left word of ([`UpdateOptions::intent`](super::UpdateOptions)); `None`:
-    /// there is nothing to be done, or not by others.
+    /// Applies another updater's intent ([`UpdateOptions::intent`](super::UpdateOptions)). Returns `None` if nothing
+    /// changes, or if only that updater can apply it.
     ///
     /// # Errors
-    /// [`Corrupt`]: that is no intent, or not yet the whole of one.
+    /// Returns [`Corrupt`] if the intent is invalid or not completely written yet.
     fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, Corrupt> {
         Err(Corrupt("such a document knows no intents".to_owned()))
     }
 
-    /// Does the text show that another program may have dropped what it does not know?
+    /// Returns whether the content suggests that another program has dropped keys that it does not know.
     fn may_be_cut(&self) -> bool {
         false
     }
 }
 
-/// The names of the files of one document, relative to the door's directory, `/` between parts.
+/// The paths of one document's files, relative to the backend's directory and separated by `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
     /// The document itself, such as `registry.json`.
@@ -89,7 +89,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The files of the document at `file`: `registry.json`, or `secrets/grove.json`.
+    /// Returns the paths for the document at `file`, such as `registry.json` or `secrets/grove.json`.
     #[must_use]
     pub fn of(file: &str) -> Self {
         let (dir, name) = file.rsplit_once('/').unwrap_or(("", file));
@@ -97,12 +97,12 @@ impl Files {
         Self { file: file.to_owned(), last_good: join(dir, &format!(".{stem}.last-good.json")) }
     }
 
-    /// How the names of quarantined copies begin; the time follows.
+    /// Returns the path prefix of quarantined copies. A timestamp follows it.
     pub(super) fn corrupt_prefix(&self) -> String {
         format!("{}.corrupt-", self.file)
     }
 
-    /// The directory the document lies in; empty for the door's own.
+    /// Returns the document's directory, or an empty string for the backend's own directory.
     pub(super) fn dir(&self) -> &str {
         self.file.rsplit_once('/').map_or("", |(dir, _)| dir)
     }
@@ -114,7 +114,7 @@ impl Default for Files {
     }
 }
 
-/// `name` in `dir`, where an empty `dir` is the door's own directory.
+/// Joins `dir` and `name`. An empty `dir` is the backend's own directory.
 pub(super) fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_of_too_many_parts_is_refused_and_words_are_none() {
+    fn size_check_limits_bytes_and_values_and_ignores_string_content() {
         let list = |item: &str, count: usize| format!("[{}]", vec![item; count].join(","));
         assert_eq!(fits(list("1", MOST_PARTS).as_bytes()), Ok(()));
         assert!(fits(list("1", MOST_PARTS + 1).as_bytes()).is_err());
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lie_beside_the_document() {
+    fn auxiliary_files_are_in_the_directory_of_the_document() {
         let files = Files::default();
         assert_eq!(files.last_good, ".registry.last-good.json");
         assert_eq!(files.corrupt_prefix(), "registry.json.corrupt-");

@@ -1,9 +1,9 @@
-//! The directory the registry lies in, as the update algorithm sees it: a dozen calls, each with one effect.
-//! A file system is one door to it, WebDAV another; everything above this trait is shared by both.
+//! The storage backend of the registry: the directory operations that the update algorithm needs, each with one effect.
+//! A file system and WebDAV implement the trait, and all code above it is shared.
 //!
-//! Paths are relative to the directory, `/` between parts, the empty path is the directory itself. Every call
-//! may block; none retries. Whatever a call does happens wholly or not at all, but for `write_new` and `stage`,
-//! whose files nobody reads before they are moved into place.
+//! Paths are relative to the directory and separated by `/`. The empty path is the directory itself. Every operation
+//! may block, and none retries. Operations are atomic except for `write_new` and `stage`, whose files are not read
+//! before they are moved into place.
 
 use std::error::Error;
 use std::fmt;
@@ -15,42 +15,43 @@ use super::flock::Turn;
 use super::limits::Limits;
 use crate::reason::Reason;
 
-/// No document is nearly as big, not of thousands of nodes: whatever is has to be something else.
+/// Maximum document size in bytes. Even a registry with thousands of nodes is far smaller.
 pub const MAX_BYTES: u64 = 2 << 20;
 
-/// What a door knows of a file's state beyond its bytes: WebDAV's ETag; a file system needs none.
+/// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tag(pub Option<String>);
 
-/// The state that a commit was worked out from.
+/// The state of the target file from which a commit was computed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Base {
-    /// Whatever stands there may be replaced.
+    /// The target may be replaced in any state.
     Any,
-    /// No file stood there.
+    /// The target did not exist.
     Absent,
-    /// The file in this state stood there.
+    /// The target had this version marker.
     Tag(Tag),
 }
 
-/// One file to be put in place.
+/// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
 pub struct Publish<'a> {
-    /// The file of the lease that [`Door::stage`] filled.
+    /// The file in the lease directory that [`Door::stage`] wrote.
     pub staged: &'a str,
-    /// The name it is to have.
+    /// The destination path.
     pub target: &'a str,
-    /// What it holds: for doors that cannot move a file onto another without a gap.
+    /// The staged content, for backends that cannot atomically rename one file over another.
     pub bytes: &'a [u8],
-    /// What it replaces.
+    /// The expected state of the target.
     pub base: &'a Base,
 }
 
-/// The calls of the update algorithm.
+/// Storage operations that the registry needs, on a file system or over WebDAV.
 pub trait Door: Send + Sync {
-    /// Stands in the queue of updaters, for at most `limits.queue_wait`. The queue only keeps waiters in order;
-    /// it excludes nobody. A door without one returns `None` at once. Who has to wait asks `settled` at each look
-    /// whether there is anything left to wait for, and returns `None` if not.
+    /// Waits in the queue of updaters for at most `limits.queue_wait`.
+    ///
+    /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
+    /// immediately. While waiting, the backend calls `settled` on each poll and returns `None` once that is true.
     fn queue(
         &self,
         _clock: &dyn Clock,
@@ -61,65 +62,67 @@ pub trait Door: Send + Sync {
         None
     }
 
-    /// Finds out, before the first lease is taken, whether what lies behind the door excludes at all: not every WebDAV
-    /// server's moves do. A file system's are known to.
+    /// Verifies, before the first lease is taken, that the storage provides mutual exclusion. Renames on a file system
+    /// do, but the moves of some WebDAV servers do not.
     ///
     /// # Errors
-    /// [`Kind::Unfit`]: updates would be lost there.
+    /// Fails with [`Kind::Unfit`] if the storage could lose updates.
     fn prove(&self) -> Result<(), DoorError> {
         Ok(())
     }
 
-    /// `path` as a person knows it: a whole path or URL, without credentials.
+    /// Returns the full path or URL of `path` for messages, without credentials.
     fn shown(&self, path: &str) -> String;
 
-    /// The whole file, opened anew.
+    /// Opens the file and reads all of it.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where there is none.
+    /// Fails with [`Kind::NotFound`] if the file does not exist.
     fn read(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError>;
 
-    /// The same for the holder of the lease, who writes what it works out from this: never by what another program of
-    /// this machine opened earlier.
+    /// Reads the file for the lease holder, whose update is based on the result. It never reuses a handle that another
+    /// process on this machine opened earlier.
     ///
     /// # Errors
-    /// As [`read`](Self::read).
+    /// Fails like [`read`](Self::read).
     fn read_anew(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
         self.read(path)
     }
 
-    /// A new file, durable; never overwrites.
+    /// Creates a file durably. Never overwrites.
     ///
     /// # Errors
-    /// [`Kind::Exists`] where one stands.
+    /// Fails with [`Kind::Exists`] if the path exists.
     fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError>;
 
-    /// A new file that nobody relies on: it need not outlast a power cut.
+    /// Creates a file that does not need to survive a power failure.
     ///
     /// # Errors
-    /// As [`write_new`](Self::write_new).
+    /// Fails like [`write_new`](Self::write_new).
     fn write_word(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
         self.write_new(path, bytes)
     }
 
-    /// A new directory.
+    /// Creates a directory.
     ///
     /// # Errors
-    /// [`Kind::Exists`] where one stands.
+    /// Fails with [`Kind::Exists`] if the path exists.
     fn mkdir(&self, path: &str) -> Result<(), DoorError>;
 
-    /// Moves a file or directory to a name that is free; never overwrites a file or a directory with content.
+    /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
     ///
     /// # Errors
-    /// [`Kind::Exists`] or [`Kind::NotEmpty`] where something stands at `to`; [`Kind::NotFound`] where nothing
-    /// is at `from`.
+    /// Fails with [`Kind::Exists`] or [`Kind::NotEmpty`] if `to` exists, and with [`Kind::NotFound`] if `from` does
+    /// not.
     fn move_new(&self, from: &str, to: &str) -> Result<(), DoorError>;
 
-    /// Moves a directory that holds `name` to a name that is free, for doors that address directories in another way
-    /// than files, or whose "done" is not to be relied on. Of many who do so at once, one succeeds.
+    /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
+    ///
+    /// A backend overrides this if it addresses directories differently from files, or if its success responses are
+    /// unreliable.
     ///
     /// # Errors
-    /// As [`move_new`](Self::move_new).
+    /// Fails like [`move_new`](Self::move_new).
     fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), DoorError> {
         self.move_new(from, to)
     }
@@ -127,57 +130,60 @@ pub trait Door: Send + Sync {
     /// Removes an empty directory.
     ///
     /// # Errors
-    /// [`Kind::NotEmpty`] where it is not empty; then it is untouched.
+    /// Fails with [`Kind::NotEmpty`], and changes nothing, if the directory is not empty.
     fn rmdir(&self, path: &str) -> Result<(), DoorError>;
 
-    /// Removes a directory with all that is in it, if it holds `name`, so that nobody ever finds it empty; for doors
-    /// whose [`rmdir`](Self::rmdir) is more than one step. `None`: the door has no need of it.
+    /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
+    /// [`rmdir`](Self::rmdir) is not atomic implement this, and others return `None`.
     fn remove_whole(&self, _dir: &str, _name: &str) -> Option<Result<(), DoorError>> {
         None
     }
 
-    /// Removes a file, whose name nobody else uses: some doors would remove a directory with all that is in it.
+    /// Removes a file. The name must be unique to the caller, because some backends would remove a directory of that
+    /// name recursively.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where there is none.
+    /// Fails with [`Kind::NotFound`] if the file does not exist.
     fn remove(&self, path: &str) -> Result<(), DoorError>;
 
-    /// The names in a directory, in any order.
+    /// Returns the names in a directory, in any order.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where there is none.
+    /// Fails with [`Kind::NotFound`] if the directory does not exist.
     fn list(&self, path: &str) -> Result<Vec<String>, DoorError>;
 
-    /// When a file or directory was last changed, by the clock of whoever keeps it.
+    /// Returns the modification time of a file or directory, according to the storage's clock.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where there is none.
+    /// Fails with [`Kind::NotFound`] if the path does not exist.
     fn modified(&self, path: &str) -> Result<Timestamp, DoorError>;
 
-    /// Fills a file of the lease, durable. It must exist: a holder that has lost its lease creates nothing.
+    /// Writes a staging file in the lease directory durably. The file must exist, so that a holder that has lost its
+    /// lease creates nothing.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]: the lease is lost.
+    /// Fails with [`Kind::NotFound`] if the lease is lost.
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError>;
 
-    /// Puts a staged file in place of `target`, which readers see whole, before or after; a moment in which it is
-    /// missing is allowed where `base` is [`Base::Any`], and on a file system that cannot do without (CIFS).
+    /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
+    ///
+    /// The target may be missing briefly if `base` is [`Base::Any`], or on a file system that cannot avoid it (CIFS).
     ///
     /// # Errors
-    /// [`Kind::NotFound`]: the lease is lost, or the target's directory is missing; [`Kind::Changed`]: `base`
-    /// no longer stands there.
+    /// Fails with [`Kind::NotFound`] if the lease is lost or the target's directory is missing, and with
+    /// [`Kind::Changed`] if the target no longer matches `base`.
     fn publish(&self, publish: &Publish<'_>) -> Result<(), DoorError>;
 
-    /// Makes durable what was published in the directory of `path`. A door whose `publish` is durable needs none.
+    /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.
     ///
     /// # Errors
-    /// [`DoorError`]: what was published is seen, and may yet be lost.
+    /// After a [`DoorError`], the published file is visible but may still be lost.
     fn sync(&self, _path: &str) -> Result<(), DoorError> {
         Ok(())
     }
 }
 
-/// What a call was to do.
+/// A backend operation, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each is the call of the same name")]
 pub enum Op {
@@ -215,59 +221,59 @@ impl fmt::Display for Op {
     }
 }
 
-/// What came of a call that failed.
+/// The category of a failed backend operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing is there.
+    /// The path does not exist.
     NotFound,
-    /// Something is there already.
+    /// The path already exists.
     Exists,
-    /// The directory has content.
+    /// The directory is not empty.
     NotEmpty,
     /// No space is left.
     Full,
-    /// Nothing can be written there.
+    /// The storage is read-only.
     ReadOnly,
-    /// Not allowed.
+    /// Permission was denied.
     Denied,
-    /// The user's name or password is refused.
+    /// The user name or password was rejected.
     Unauthorized,
-    /// The server cannot be reached, or not trusted, and has not been before.
+    /// The server is unreachable or untrusted, and no earlier request has reached it.
     Unreachable,
-    /// The file is no longer in the state the commit was worked out from.
+    /// The file has changed since the commit was computed.
     Changed,
-    /// The answer was lost: whether the call had its effect is unknown.
+    /// The response was lost, so the operation may or may not have taken effect.
     Ambiguous,
-    /// The file is bigger than any document of ours, as `source` says in words.
+    /// The file exceeds the document size limit. `source` has the details.
     TooBig,
-    /// A directory, a link, a pipe or the like stands in a file's place, as `source` says in words.
+    /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
     NoFile,
-    /// What is behind the door does not do what the algorithm rests on, as `source` says in words.
+    /// The storage lacks a guarantee that the algorithm depends on. `source` has the details.
     Unfit,
     /// The document declares a format version that this build cannot read.
     UnknownFormat,
-    /// No name may begin with a dot there.
+    /// The storage rejects names that begin with a dot.
     NoDotNames,
-    /// Any other failure, without effect.
+    /// Any other failure. The operation had no effect.
     Other,
 }
 
-/// A call that failed.
+/// A failed backend operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {op} {path}")]
 pub struct DoorError {
-    /// The call.
+    /// The operation that failed.
     pub op: Op,
-    /// The path or URL as a person knows it.
+    /// The full path or URL, for messages.
     pub path: String,
-    /// What came of it.
+    /// The category of the failure.
     pub kind: Kind,
-    /// The cause as the system tells it.
+    /// The underlying error.
     pub source: Box<dyn Error + Send + Sync>,
 }
 
 impl DoorError {
-    /// The stable code.
+    /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         let reads = matches!(self.op, Op::Open | Op::Read | Op::List | Op::Modified);
@@ -286,13 +292,13 @@ impl DoorError {
 }
 
 impl DoorError {
-    /// Failed it in passing, and before anything was published? Then an update starts over.
+    /// Returns whether the failure is transient and happened before publishing, so that the update can start over.
     pub(super) fn passes(&self) -> bool {
         self.kind == Kind::Ambiguous && !matches!(self.op, Op::Publish | Op::Sync)
     }
 }
 
-/// `Ok(None)` where the thing asked for is not there.
+/// Converts a not-found error to `Ok(None)`.
 pub(super) fn optional<T>(result: Result<T, DoorError>) -> Result<Option<T>, DoorError> {
     match result {
         Ok(value) => Ok(Some(value)),

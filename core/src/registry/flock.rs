@@ -1,8 +1,9 @@
-//! The only module with locks: the queue of updaters, and the one agent of a state directory. Both are flocks:
-//! they end with the last descriptor of the open file, so also with the death of the process.
+//! File locks: the queue of registry updaters, and the lock that allows one agent per state directory. No other module
+//! locks files.
 //!
-//! A lock is polled, never waited for in the kernel, where no deadline reaches. CIFS answers EACCES for a lock
-//! that is held, others EAGAIN or EWOULDBLOCK: all three mean the same here.
+//! Both use `flock`, so a lock is released when the last descriptor of the open file closes, including when the process
+//! dies. Locks are polled, because a blocking call has no timeout. For a held lock, CIFS returns EACCES and other file
+//! systems return EAGAIN or EWOULDBLOCK. All three are treated alike.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -18,10 +19,10 @@ use rustix::process::{Pid, test_kill_process};
 use super::clock::{Backoff, Clock, SystemClock};
 use super::limits::Limits;
 
-/// The longest pause between two looks at a lock of this machine, which cost next to nothing.
+/// Maximum poll interval for a local lock, which is cheap to poll.
 const LOCAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// Tries once; `false`: another holds it.
+/// Tries to lock the file once. Returns `false` if it is already locked.
 #[expect(clippy::disallowed_methods, reason = "the one place where locks are taken")]
 fn try_lock(file: &File) -> io::Result<bool> {
     match fs2::FileExt::try_lock_exclusive(file) {
@@ -33,7 +34,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Writes into a locked file who holds it; only a help for people, so a failure is none.
+/// Writes the holder's name into a locked file. The name is only diagnostic, so a failure is ignored.
 fn sign(file: &mut File, label: &str) {
     let signed = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(label.as_bytes()));
     if let Err(err) = signed {
@@ -41,39 +42,39 @@ fn sign(file: &mut File, label: &str) {
     }
 }
 
-/// Who holds a lock, as far as the file can be read: CIFS denies it.
+/// Returns the name of the lock's holder, or `unknown` if the file cannot be read. CIFS denies the read.
 fn signature(file: &mut File) -> String {
     let mut text = String::new();
     let read = file.rewind().and_then(|()| file.take(200).read_to_string(&mut text));
     if read.is_err() || text.is_empty() { "unknown".to_owned() } else { text.trim().to_owned() }
 }
 
-/// The queue before the lease: a lock on a file of this machine, then one on a file of the share.
+/// The queue for the lease: a lock on a local file, followed by a lock on a file on the share.
 ///
-/// On CIFS a second opener of the share's lock file on the same host drops the first one's lock in silence, so
-/// the share's file is opened only under the local lock. The queue is an order and no exclusion: whoever does
-/// not get it in time goes on to the lease without.
+/// On CIFS, a second open of the share's lock file on the same host silently drops the first lock, so that file is
+/// opened only under the local lock. The queue orders updaters but provides no mutual exclusion. An updater that times
+/// out in the queue proceeds to the lease anyway.
 #[derive(Debug)]
 pub struct Queue {
     local: PathBuf,
     out_until: Mutex<Duration>,
 }
 
-/// A place at the head of the queue; dropping it lets the next one in.
+/// Guard for the head of the queue. Dropping it admits the next updater.
 #[derive(Debug)]
 pub struct Turn {
-    // Dropped in this order: the share's file must be closed before the next of this host opens it.
+    // The drop order matters: the share's file must be closed before the next updater on this host opens it.
     _share: Locked,
     _local: Locked,
 }
 
-/// A locked file; dropped, it is unlocked, then closed.
+/// A locked file that is unlocked and closed on drop.
 #[derive(Debug)]
 struct Locked(File);
 
 impl Drop for Locked {
     fn drop(&mut self) {
-        // By name, not by closing alone: a child that was just forked may still have the descriptor.
+        // Unlock explicitly, because a child that was just forked may still have the descriptor open.
         if let Err(err) = fs2::FileExt::unlock(&self.0) {
             tracing::debug!(%err, "cannot unlock a lock file of the registry's queue");
         }
@@ -81,14 +82,16 @@ impl Drop for Locked {
 }
 
 impl Queue {
-    /// A queue whose first lock is the file at `local`, on this machine and one for each share. It is made when
-    /// first stood in, its directory too.
+    /// Creates a queue with the local lock file `local`. Use one such file per share. The file and its directory are
+    /// created on first use.
     #[must_use]
     pub fn new(local: PathBuf) -> Self {
         Self { local, out_until: Mutex::new(Duration::ZERO) }
     }
 
-    /// Stands in the queue; `share` opens the lock file on the share. `None`: not had in time, left out, or `settled`.
+    /// Waits for the head of the queue. `share` opens the lock file on the share.
+    ///
+    /// Returns `None` on a timeout or error, while the queue is bypassed after one, or once `settled` returns true.
     pub(super) fn stand(
         &self,
         share: impl FnOnce() -> io::Result<File>,
@@ -146,21 +149,21 @@ impl Queue {
     }
 }
 
-/// How a lock is waited for.
+/// Parameters for polling a lock.
 struct Wait<'a> {
-    /// On the clock's boottime.
+    /// The deadline, as time since boot.
     until: Duration,
     clock: &'a dyn Clock,
-    /// The first pause between two looks, and the longest.
+    /// The initial and maximum poll interval.
     pauses: (Duration, Duration),
 }
 
-/// What came of waiting for a lock.
+/// The result of polling a lock.
 enum Polled {
     Had(File),
-    /// By whom, until the end.
+    /// The wait timed out. The value names the holder.
     Held(String),
-    /// There is nothing to wait for any more.
+    /// The caller no longer needs the lock.
     Settled,
 }
 
@@ -183,29 +186,29 @@ fn poll(
     Ok(Polled::Had(file))
 }
 
-/// How long an exec may take that nobody waits for any more: the program may lie on a slow disk.
+/// Maximum wait for the child of a dead holder to exec and so release the lock. Its binary may be on a slow disk.
 const EXEC_WAIT: Duration = Duration::from_secs(10);
 const EXEC_PAUSE: Duration = Duration::from_millis(5);
 
-/// The lock that only one agent of a state directory has, with its pid in the file.
+/// The lock that allows only one agent per state directory. The lock file contains the holder's pid.
 ///
-/// Across an exec it travels as standard input: [`Self::hand_over`] before, [`Self::from_inherited`] after. Any
-/// other descriptor of it closes on exec, so no spawned child ever has it.
+/// To keep the lock across an exec, pass it as standard input: call [`Self::hand_over`] before and
+/// [`Self::from_inherited`] after. All other descriptors of the lock close on exec, so spawned children never keep it.
 #[derive(Debug)]
 pub struct InstanceLock {
     file: File,
     path: PathBuf,
 }
 
-/// Why the lock was not had.
+/// Error returned when the instance lock cannot be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is held by {}", .path.display(), .pid.map_or("an unknown process".to_owned(), |pid| format!("pid {pid}")))]
     Held {
         /// The lock file.
         path: PathBuf,
-        /// Who has it, where the file tells.
+        /// The holder's pid, if the file contains it.
         pid: Option<u32>,
     },
     /// The file cannot be opened or locked.
@@ -219,11 +222,14 @@ pub enum InstanceError {
 }
 
 impl InstanceLock {
-    /// Takes the lock at `path`, whose file is made if need be and never removed. Where its holder is gone, and a
-    /// child that it was just starting has the descriptor until its exec, that is waited for.
+    /// Acquires the lock at `path`. The file is created if necessary and never removed.
+    ///
+    /// If the holder died while spawning a child, the child has the descriptor until its exec. This function waits for
+    /// that.
     ///
     /// # Errors
-    /// [`InstanceError::Held`] names the process that has it.
+    /// Returns [`InstanceError::Held`] if another process holds the lock, and an I/O error if the file cannot be opened
+    /// or locked.
     pub fn acquire(path: &Path) -> Result<Self, InstanceError> {
         let until = SystemClock.boottime() + EXEC_WAIT;
         loop {
@@ -240,7 +246,7 @@ impl InstanceLock {
         }
     }
 
-    /// The process that signed the lock at `path` last, if it has that file open still. Nothing is locked by asking.
+    /// Returns the pid in the lock file at `path`, if that process still has the file open. Takes no lock.
     #[must_use]
     pub fn holder(path: &Path) -> Option<u32> {
         let pid: u32 = std::fs::read_to_string(path).ok()?.trim().parse().ok()?;
@@ -250,11 +256,11 @@ impl InstanceLock {
         open.flatten().any(|fd| file(&fd.path()) == Some(lock)).then_some(pid)
     }
 
-    /// The lock that this process had before its exec, if standard input is it; standard input is then
-    /// /dev/null again.
+    /// Returns the lock that this process held before its exec, if standard input is the lock file. Standard input is
+    /// then reset to /dev/null.
     ///
     /// # Errors
-    /// [`InstanceError`] as for [`Self::acquire`].
+    /// Returns [`InstanceError`] like [`Self::acquire`].
     pub fn from_inherited(path: &Path) -> Result<Option<Self>, InstanceError> {
         let inherited = || -> io::Result<Option<File>> {
             let Some(file) = same_file(rustix::stdio::stdin().as_fd(), path)? else {
@@ -281,24 +287,25 @@ impl InstanceLock {
         }
     }
 
-    /// Is its file still the one at its path? Another may have removed that before this process had the lock.
+    /// Returns whether the locked file is still the one at its path. Another process may have removed it before this
+    /// one acquired the lock.
     #[must_use]
     pub fn stands(&self) -> bool {
         same_file(&self.file, &self.path).is_ok_and(|found| found.is_some())
     }
 
-    /// The lock as standard input of the program that is about to be executed. This process keeps its own
-    /// descriptor, so that a failed exec loses nothing.
+    /// Returns a duplicate descriptor to pass as standard input to an exec. This process keeps its own descriptor, so
+    /// it still holds the lock if the exec fails.
     ///
     /// # Errors
-    /// [`InstanceError::Io`] where no descriptor is left.
+    /// Returns [`InstanceError::Io`] if no file descriptor is available.
     pub fn hand_over(&self) -> Result<OwnedFd, InstanceError> {
         let copy = self.file.try_clone().map_err(|source| io_error(&self.path, source))?;
         Ok(copy.into())
     }
 }
 
-/// Does no process have this number? A zombie has it still.
+/// Returns whether no process has this pid. A zombie still counts as a process.
 fn is_gone(pid: u32) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
@@ -308,7 +315,7 @@ fn io_error(path: &Path, source: io::Error) -> InstanceError {
     InstanceError::Io { path: path.to_owned(), source }
 }
 
-/// A descriptor of its own for `fd`, if that is the file at `path`.
+/// Duplicates `fd` if it refers to the file at `path`.
 fn same_file(fd: impl AsFd, path: &Path) -> io::Result<Option<File>> {
     let file = File::from(rustix::io::fcntl_dupfd_cloexec(fd, 3)?);
     let (ours, named) = match (file.metadata(), std::fs::metadata(path)) {

@@ -1,5 +1,8 @@
-//! Which nodes of a forest an agent follows: connects to, lets in, and names to its engine. Whoever reaches the share
-//! can write entries by the thousand, so there is a bound; and what no agent writes is left out. Both are told. Pure.
+//! Selects an agent's peers from the registry: the nodes that it connects to, allows through its firewall and
+//! configures as routes.
+//!
+//! Any client of the share can write thousands of entries, so the number of peers is limited. Entries above the limit
+//! and entries that no agent would write are skipped and reported. The module is pure.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,44 +14,44 @@ use super::model::{CLUSTER_PORT, Entry, HEALTH_PORT, MONITOR_PORT, Registry, sho
 use crate::address::Address;
 use crate::id::{ForestId, NodeId};
 
-/// The most nodes of a forest that are followed, this one among them.
+/// Maximum number of nodes in the peer set, including this node.
 pub(crate) const MOST_FOLLOWED: usize = 256;
-/// So many of those left out are named.
+/// Maximum number of skipped entries that are reported by name.
 const MOST_NAMED: usize = 8;
 
-/// A node as its agent has written its entry.
+/// A node with a valid registry entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Its id.
+    /// The node id.
     pub id: NodeId,
-    /// Where others reach it.
+    /// The address at which peers reach the node.
     pub address: Address,
-    /// From where else it may send.
+    /// Additional source addresses that the node may use.
     pub sends_from: Vec<Address>,
-    /// At which ports.
+    /// The node's ports.
     pub ports: Ports,
 }
 
 impl Node {
-    /// Where its server takes routes.
+    /// Returns the address on which the node's server accepts routes.
     #[must_use]
     pub fn routes(&self) -> SocketAddr {
         (self.address.ip(), self.ports.cluster).into()
     }
 
-    /// Where its server is monitored.
+    /// Returns the address of the server's monitoring endpoint.
     #[must_use]
     pub fn monitor(&self) -> SocketAddr {
         (self.address.ip(), self.ports.monitor).into()
     }
 
-    /// Where its agent answers.
+    /// Returns the address of the agent's HTTP server.
     #[must_use]
     pub fn agent(&self) -> SocketAddr {
         (self.address.ip(), self.ports.health).into()
     }
 
-    /// `Err`: why no agent has written this entry.
+    /// Validates an entry. The error describes the invalid field.
     fn of(entry: &Entry) -> Result<Self, String> {
         let id = entry.id.parse().map_err(|_| "no id of a node")?;
         let port = |key: &str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>()) {
@@ -67,29 +70,29 @@ impl Node {
     }
 }
 
-/// A forest's nodes, as one of them follows them.
+/// The peer set of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Followed {
-    /// That one, where it is listed.
+    /// The node's own id, if it is listed and has no tombstone.
     pub own: Option<NodeId>,
-    /// The others, in the file's order.
+    /// The peers, in file order.
     pub others: Vec<Node>,
-    /// Who is not followed.
+    /// The entries that were skipped.
     pub left_out: LeftOut,
 }
 
 impl Followed {
-    /// The names of all that are followed, and its own.
+    /// Returns the ids of the peers and of the node itself.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
         self.own.iter().chain(self.others.iter().map(|node| &node.id)).map(ToString::to_string).collect()
     }
 }
 
-/// Entries that are not followed; as text the first of them, and how many more there are.
+/// Entries that were excluded from the peer set. `Display` names the first few and counts the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeftOut {
-    /// How many.
+    /// Number of skipped entries.
     pub count: usize,
     named: Vec<String>,
 }
@@ -114,8 +117,8 @@ impl fmt::Display for LeftOut {
 }
 
 impl Registry {
-    /// The nodes of `forest` that `node`, one of them, follows: none that was taken out on purpose, though another program
-    /// may list it again, and none that has not said yet where it is.
+    /// Returns the peers of `node` in `forest`. Omits nodes that have no address yet, and nodes with a tombstone even
+    /// if another program has listed them again.
     #[must_use]
     pub fn followed(&self, forest: &ForestId, node: &NodeId) -> Followed {
         let is_out = |node: &NodeId| self.tombstone(forest, node).is_some();
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_followed_and_the_rest_is_named() {
+    fn peer_set_is_limited_and_reports_excess_entries() {
         let entries = |count: usize| (0..count).map(|n| json!({"id": format!("n{n}"), "ip": "::1"}));
         let mine = || [json!({"id": "me"})];
         let all = followed(&entries(255).chain(mine()).collect::<Vec<_>>());
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_agent_writes_is_left_out() {
+    fn invalid_entries_are_skipped_with_a_reason() {
         for (entry, why) in [
             (
                 json!({"id": "a", "ip": "::1", "metadata": {"cluster_port": "0"}}),
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_taken_out_or_is_nowhere_yet_is_no_node() {
+    fn peer_set_omits_nodes_with_a_tombstone_or_no_address() {
         let text = json!({
             "forests": {"grove": {"removed": {"a": "2026-11-22T20:16:55Z", "me": null}}},
             "nodes": {"grove": [{"id": "a", "ip": "::1"}, {"id": "b", "ip": ""}, {"id": "me"}, {"id": "c", "ip": "::3"}]},

@@ -1,5 +1,4 @@
-//! The pure changes to a registry that the laptop makes: it owns the records in `forests`. Keys of others in a
-//! record are kept.
+//! Pure functions that change the records in `forests`, which the CLI owns. Unknown keys in a record are preserved.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -8,14 +7,15 @@ use super::model::{Registry, object_in};
 use crate::id::ForestId;
 
 impl Registry {
-    /// The names of the forests that have a record, in the file's order, as written.
+    /// Returns the unvalidated names of all forests that have a record, in file order.
     #[must_use]
     pub fn forest_names(&self) -> Vec<String> {
         let forests = self.root().get("forests").and_then(Value::as_object);
         forests.into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
-    /// The nodes that the laptop has planted together with the forest, as written; none where it does not say.
+    /// Returns the unvalidated ids of the nodes that were planted with the forest. Empty if the record does not list
+    /// them.
     #[must_use]
     pub fn founders(&self, forest: &ForestId) -> Vec<&str> {
         let founders = self.forest(forest).and_then(|record| record.get("founders")?.as_array());
@@ -23,8 +23,8 @@ impl Registry {
     }
 }
 
-/// The registry with the forest's record as `edit` leaves it; one with nothing but its `id` is made if need be.
-/// `None` where nothing changes.
+/// Applies `edit` to the forest's record, first creating a record with only an `id` if there is none. Returns `None` if
+/// nothing changes.
 #[must_use]
 pub fn edit_forest(
     registry: &Registry,
@@ -37,7 +37,7 @@ pub fn edit_forest(
     changed(registry, next, now)
 }
 
-/// The registry without the forest: neither its record nor any entry. `None` where it has neither.
+/// Returns the registry without the forest's record and node entries, or `None` if it has neither.
 #[must_use]
 pub fn remove_forest(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     let mut next = registry.clone();
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_made_edited_and_kept() {
+    fn edit_forest_creates_a_record_and_preserves_other_data() {
         let grove = "grove".parse().unwrap();
         let found = parse(r#"{"x":1.10,"forests":{"elm":{"a":1}}}"#);
         let set = |record: &mut Map<String, Value>| {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forest_goes_with_its_entries_and_no_other() {
+    fn remove_forest_removes_only_its_own_record_and_entries() {
         let (grove, elm) = ("grove".parse().unwrap(), "elm".parse().unwrap());
         let text = r#"{"forests":{"grove":{}},"nodes":{"grove":[{"id":"a"}],"elm":[{"id":"b"}]}}"#;
         let left = remove_forest(&parse(text), &grove, NOW).unwrap();

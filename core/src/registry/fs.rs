@@ -1,8 +1,8 @@
-//! The door of a file system: a plain directory, or a mounted share.
+//! The file system backend, for a plain directory or a mounted share.
 //!
-//! Every call goes relative to one directory descriptor, which the caller has checked, and never by an absolute
-//! path: where the share is not mounted, its mountpoint is an ordinary directory that nobody must write into.
-//! New files are 0600; a file that is replaced keeps its mode, and its owner and group where that is allowed.
+//! Every operation is relative to one directory descriptor that the caller has checked. Absolute paths are never used,
+//! because the mountpoint of an unmounted share is an ordinary directory that must not be written to. New files have
+//! mode 0600. A replaced file keeps its mode, and also its owner and group if permitted.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -20,23 +20,23 @@ use super::door::{Door, DoorError, Kind, Op, Publish, Tag};
 use super::flock::{Queue, Turn};
 use super::limits::Limits;
 
-/// The file on the share that updaters queue at. Never renamed, replaced or removed.
+/// The queue's lock file on the share. It is never renamed, replaced or removed.
 pub(super) const FLOCK: &str = ".registry.flock";
 
-/// So many names of a directory are read: a share may be full of others' files. What of ours is beyond them is left
-/// alone, as is a lease whose nonce is.
+/// Maximum number of names read from a directory, because a share may be full of unrelated files. Registry files beyond
+/// the limit are left alone, and so is a lease whose nonce file is beyond it.
 const MOST_NAMES: usize = 10_000;
 
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIR_MODE: Mode = Mode::from_raw_mode(0o700);
 
-/// How the names of files begin that are being replaced.
+/// Name prefix of files that were moved aside to be replaced.
 pub(super) const OLD: &str = ".registry.old.";
 
-/// What statfs(2) calls the kernel's CIFS client, for SMB 1 and for all later ones.
+/// The statfs(2) magic numbers of the kernel's CIFS client, for SMB 1 and for later versions.
 const CIFS: [u32; 2] = [0xff53_4d42, 0xfe53_4d42];
 
-/// One directory of a file system.
+/// A registry backend for one directory of a file system.
 #[derive(Debug)]
 pub struct FsDoor {
     dir: OwnedFd,
@@ -46,17 +46,19 @@ pub struct FsDoor {
 }
 
 impl FsDoor {
-    /// The door of the directory `dir`, which messages call `shown`. `queue` is this
-    /// machine's, one for each share, kept by the caller; without it updaters meet at the lease only.
+    /// Creates a backend for the open directory `dir`. `shown` is its path in messages.
+    ///
+    /// `queue` is this machine's queue for the share, owned by the caller. Without it, updaters contend directly for
+    /// the lease.
     #[must_use]
     pub fn new(dir: OwnedFd, shown: &Path, queue: Option<Arc<Queue>>) -> Self {
         Self { dir, shown: shown.to_owned(), queue, cifs: OnceLock::new() }
     }
 
-    /// Opens the directory at `path` as it stands now.
+    /// Opens the directory that is currently at `path`.
     ///
     /// # Errors
-    /// [`DoorError`] where it is no directory that can be opened.
+    /// Returns [`DoorError`] if `path` cannot be opened as a directory.
     pub fn open(path: &Path, queue: Option<Arc<Queue>>) -> Result<Self, DoorError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::openat(CWD, path, flags, Mode::empty()).map_err(|errno| DoorError {
@@ -68,8 +70,8 @@ impl FsDoor {
         Ok(Self::new(dir, path, queue))
     }
 
-    /// The name that `target` bears while `staged` takes its place on CIFS. Where one lies and the target does not stand,
-    /// the holder of the lease died in between.
+    /// Returns the temporary name of `target` while `staged` replaces it on CIFS. If such a file exists and the target
+    /// does not, the lease holder died between the two renames.
     #[must_use]
     pub fn aside(staged: &str, target: &str) -> String {
         format!("{OLD}{}{}", staged.rsplit('/').next().unwrap_or_default(), old_suffix(target))
@@ -93,10 +95,10 @@ impl FsDoor {
         *self.cifs.get_or_init(asked)
     }
 
-    /// Writes, and makes durable. An error that a close would tell has been told by the sync before it.
+    /// Writes a file and syncs it. The sync reports any error that closing the file would.
     fn fill(&self, path: &str, flags: OFlags, bytes: &[u8]) -> io::Result<()> {
         let file = self.write(path, flags, bytes)?;
-        // An empty file is a place kept for later and holds nothing to lose.
+        // An empty file is only a placeholder and has no data to lose.
         if bytes.is_empty() { Ok(()) } else { file.sync_all() }
     }
 
@@ -112,21 +114,24 @@ impl FsDoor {
 
     fn rename_new(&self, from: &str, to: &str) -> Result<(), Errno> {
         match rustix::fs::renameat_with(&self.dir, from, &self.dir, to, RenameFlags::NOREPLACE) {
-            // Not every file system knows the flag. Directories need none, and files go to unique names.
+            // Some file systems do not support the flag. Directories do not need it, and files are moved to unique
+            // names.
             Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => self.rename(from, to),
             moved => moved,
         }
     }
 
-    /// Puts `staged` in the place of `target`: at once, but on CIFS. There a client which is refused the rename, because
-    /// somebody has the target open, removes the target and tries again; the server then keeps in mind that the
-    /// name is to go, and takes away whatever stands there when the last reader closes the old file: the new one too.
-    /// So the old file is moved aside first, which is never refused, and the name is free for a moment; for longer where
-    /// this process dies in it.
+    /// Replaces `target` with `staged`, atomically except on CIFS.
+    ///
+    /// If a rename is refused because the target is open, a CIFS client deletes the target and retries. The server then
+    /// marks the name for deletion and removes whatever has that name when the last reader closes the old file, even
+    /// the new file. The old file is therefore moved aside first, which is never refused. The name is missing briefly,
+    /// or for longer if this process dies between the renames.
     fn replace(&self, staged: &str, target: &str) -> Result<(), Errno> {
         if !self.on_cifs() {
             return match self.rename(staged, target) {
-                // No file goes onto a directory, which another put there; the sweep clears it away.
+                // A file cannot replace a directory that another program put there. Move the directory aside for later
+                // cleanup.
                 Err(Errno::ISDIR) => {
                     self.rename_new(target, &Self::aside(staged, target))?;
                     self.rename(staged, target)
@@ -134,20 +139,20 @@ impl FsDoor {
                 renamed => renamed,
             };
         }
-        // Who has lost the lease has nothing staged any more, and moves nothing.
+        // A holder that has lost the lease no longer has its staged file, and must not move anything.
         rustix::fs::statat(&self.dir, staged, AtFlags::SYMLINK_NOFOLLOW)?;
         let old = Self::aside(staged, target);
         let stood = match self.rename_new(target, &old) {
             Ok(()) => true,
             Err(Errno::NOENT) => false,
-            // An answer that was lost: it may have been done.
+            // The response may have been lost after the rename took effect, so try to undo it.
             Err(err) => {
                 let _ = self.rename_new(&old, target);
                 return Err(err);
             }
         };
         let replaced = self.rename_new(staged, target);
-        // Put back, unless another document stands there by now.
+        // On failure, move the old file back unless another document has taken its place.
         let gone = match replaced {
             Ok(()) => true,
             Err(_) => stood && self.rename_new(&old, target) == Err(Errno::EXIST),
@@ -161,11 +166,11 @@ impl FsDoor {
         replaced
     }
 
-    /// Gives the staged file the owner, group and mode of the one it replaces: others may read it by them.
-    /// Servers that keep none are left alone, and so is what is not this process's to give.
+    /// Copies the target's owner, group and mode to the staged file, because other readers may depend on them. Failures
+    /// are ignored, because the server may not store them or this process may lack the permission.
     fn keep_access(&self, staged: &str, target: &str) -> Result<(), Errno> {
         let look = |path| rustix::fs::statat(&self.dir, path, AtFlags::SYMLINK_NOFOLLOW);
-        // What is no file is another's doing, and gives nothing to keep.
+        // A target that is not a regular file came from another program and has no attributes worth keeping.
         let is_file = |stat: &Stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
         let Some(due) = look(target).ok().filter(is_file) else {
             return Ok(());
@@ -189,7 +194,7 @@ impl FsDoor {
 }
 
 impl FsDoor {
-    /// Is a new directory "not found" because of its name? Samba says so of names that it is told to veto.
+    /// Returns whether creating a directory failed because of its name. Samba reports "not found" for vetoed names.
     fn vetoes(&self, path: &str, errno: Errno) -> bool {
         errno == Errno::NOENT && path.starts_with('.') && !path.contains('/') && self.list("").is_ok()
     }
@@ -215,9 +220,8 @@ impl Door for FsDoor {
         self.whole(path, OFlags::RDONLY)
     }
 
-    /// A CIFS client that finds a file of this name open already, in the same mode, takes that for the one which is to
-    /// be opened, also when another machine has replaced it since: readers open for reading, and a holder in
-    /// another mode.
+    /// Opens the file read-write on CIFS, whereas ordinary readers open it read-only. A CIFS client reuses an open
+    /// handle with the same name and mode, even if another machine has since replaced the file.
     fn read_anew(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
         if !self.on_cifs() {
             return self.read(path);
@@ -293,7 +297,7 @@ impl Door for FsDoor {
             .map_err(|errno| self.error(Op::Publish, target, errno.into()))
     }
 
-    /// Not every file system can sync a directory; those that cannot do without.
+    /// Syncs the parent directory, unless the file system does not support that.
     fn sync(&self, path: &str) -> Result<(), DoorError> {
         let parent = path.rsplit_once('/').map_or("", |(dir, _)| dir);
         let synced = beneath::open_dir(&self.dir, parent).and_then(|dir| Ok(rustix::fs::fsync(dir)?));
@@ -304,12 +308,12 @@ impl Door for FsDoor {
     }
 }
 
-/// How the names end of files that belong to `target` for a while.
+/// Returns the name suffix of temporary files that belong to `target`.
 pub(super) fn old_suffix(target: &str) -> String {
     format!(".{}", target.replace('/', "_"))
 }
 
-/// The magic number's type differs from machine to machine; it has 32 bits.
+/// Returns whether `magic` identifies CIFS. Its integer type depends on the platform, but the value has 32 bits.
 fn is_cifs(magic: impl TryInto<i64>) -> bool {
     let magic = magic.try_into().unwrap_or_default();
     CIFS.iter().any(|known| magic & 0xffff_ffff == i64::from(*known))
@@ -335,7 +339,7 @@ fn kind(errno: Errno) -> Kind {
         Errno::NOSPC | Errno::DQUOT => Kind::Full,
         Errno::ROFS => Kind::ReadOnly,
         Errno::ACCESS | Errno::PERM => Kind::Denied,
-        // A network file system that lost its server, or an answer of it.
+        // A network file system lost its connection or a response.
         Errno::IO
         | Errno::INTR
         | Errno::AGAIN

@@ -1,37 +1,38 @@
-//! Group commit: whoever has to wait leaves word of what it wants, and the holder of the lease does that along with its own.
+//! Group commit: a waiting updater submits its change as an intent, and the lease holder commits it together with its
+//! own change.
 //!
-//! An intent is a file beside the document, `.registry.intent.NONCE.DOCUMENT`, with a change that can be applied again. A
-//! holder carries out those that lie there *before* its own change, commits all at once, and removes them. Nobody relies on
-//! it: who left word looks whether it is done, and takes the lease itself if it is not. Where somebody died over an intent,
-//! the next holder applies it once; whoever takes a node out has the last word all the same.
+//! An intent is a file named `.registry.intent.NONCE.DOCUMENT` that contains an idempotent change. The holder applies
+//! the pending intents *before* its own change, commits everything at once, and removes them. Intents are only an
+//! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
+//! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
 use super::document::{Document, Files, fits};
 use super::door::{Door, Kind};
 use super::fs::old_suffix;
 use super::lease::{Context, Lease, new_nonce};
 
-/// How the names of intents begin.
+/// Name prefix of intent files.
 pub(super) const INTENT: &str = ".registry.intent.";
 
-/// So many are carried out in one commit.
+/// Maximum number of intents per commit.
 const MOST: usize = 64;
-/// No intent of ours is nearly as long, in bytes.
+/// Maximum size of an intent in bytes. Valid intents are far smaller.
 const MOST_BYTES: usize = 16 << 10;
 
-/// One updater's own intent.
+/// The state of an updater's own intent.
 #[derive(Debug, Default)]
 pub(super) enum Word {
-    /// It has not had to wait yet.
+    /// The intent is not submitted, because the updater has not had to wait yet.
     #[default]
     Unsaid,
-    /// The file's name.
+    /// The intent is submitted in the file with this name.
     Left(String),
-    /// It was taken up, or there is none to leave.
+    /// The intent has been processed, or there is none to submit.
     Spent,
 }
 
 impl Word {
-    /// Leaves word of `intent`. Whether that failed shows later: then there is no such file.
+    /// Writes the intent file. A failure is detected later, because the file is then missing.
     pub(super) fn leave(cx: &Context<'_>, files: &Files, intent: &str) -> Self {
         let name = format!("{INTENT}{}{}", new_nonce(), old_suffix(&files.file));
         if let Err(err) = cx.door.write_word(&name, intent.as_bytes()) {
@@ -40,7 +41,7 @@ impl Word {
         Self::Left(name)
     }
 
-    /// Has a holder carried it out, or seen that it cannot?
+    /// Returns whether the file is gone, which means that a holder has applied or rejected the intent.
     pub(super) fn is_taken_up(&self, door: &dyn Door) -> bool {
         match self {
             Self::Left(name) => door.read(name).is_err_and(|err| err.kind == Kind::NotFound),
@@ -48,7 +49,7 @@ impl Word {
         }
     }
 
-    /// Removes it, if it is there still. What cannot be removed the next holder clears away.
+    /// Removes the intent file if it still exists. If that fails, the next holder removes it.
     pub(super) fn take_back(&mut self, door: &dyn Door) {
         if let Self::Left(name) = std::mem::replace(self, Self::Spent)
             && let Err(err) = door.remove(&name)
@@ -59,18 +60,18 @@ impl Word {
     }
 }
 
-/// What others want, as the holder of the lease found it.
+/// The intents of other updaters, as processed by the lease holder.
 pub(super) struct Others<D> {
-    /// The document with all that could be done of it; `None`: as it was.
+    /// The document with all applicable intents applied, or `None` if it is unchanged.
     pub(super) doc: Option<D>,
-    /// The files that are dealt with.
+    /// The intent files that were processed.
     names: Vec<String>,
-    /// What else lies in the directory.
+    /// The other names in the directory.
     pub(super) lying: Vec<String>,
 }
 
 impl<D: Document> Others<D> {
-    /// Applies the intents that lie there to `found`, but for the holder's `own`.
+    /// Applies the pending intents to `found`, except for the holder's `own`.
     pub(super) fn of(lease: &Lease<'_>, cx: &Context<'_>, files: &Files, own: &Word, found: &D) -> Self {
         let suffix = old_suffix(&files.file);
         let is_theirs = |name: &String| {
@@ -85,7 +86,7 @@ impl<D: Document> Others<D> {
                 break;
             }
             let Ok((bytes, _)) = cx.door.read(&name) else { continue };
-            // What is no intent may become one: it is just being written.
+            // Leave an unparsable intent in place, because it may still be being written.
             let known = others.doc.as_ref().unwrap_or(found);
             if bytes.len() <= MOST_BYTES
                 && let Ok(next) = known.with_intent(&bytes)
@@ -94,14 +95,14 @@ impl<D: Document> Others<D> {
                 others.names.push(name);
             }
         }
-        // Ours is not to fail of theirs.
+        // Discard the intents if they make the document too large, so that they cannot fail the holder's own update.
         if others.doc.as_ref().is_some_and(|doc| fits(doc.render().as_bytes()).is_err()) {
             others.doc = None;
         }
         others
     }
 
-    /// Removes those that were dealt with, once that is committed.
+    /// Removes the processed intent files. Call this after the commit.
     pub(super) fn clear(&self, door: &dyn Door) {
         for name in &self.names {
             if let Err(err) = door.remove(name)

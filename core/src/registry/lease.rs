@@ -1,13 +1,14 @@
-//! The lease: the one thing that excludes, from every door.
+//! The lease, which provides mutual exclusion between updaters on every backend.
 //!
-//! It is a directory, `.registry.lease`, in which a file named by the holder's nonce says who holds it. It is
-//! prepared whole under a name of its own and then moved into place, which fails where one stands.
+//! The lease is the directory `.registry.lease`. It contains a file that is named after the holder's nonce and
+//! identifies the holder. An updater prepares the complete directory under a unique name and renames it into place,
+//! which fails if a lease exists.
 //!
-//! The prepared directory already holds the two files that a commit is staged in, `NONCE.good` and `NONCE.json`,
-//! empty; a holder opens them without creating them and moves them out. So whoever takes a stale lease away, by
-//! first moving these files off and then the nonce's, has fenced its holder for good: should that one wake up
-//! in the middle of its commit, the files it needs are gone, it can neither leave a file in its successor's
-//! lease nor replace the registry or its last good copy, and learns so by "not found".
+//! The prepared directory already contains the two empty staging files, `NONCE.good` and `NONCE.json`. The holder opens
+//! them without creating them, and publishes them by moving them out. A waiter breaks a stale lease by moving out first
+//! the staging files and then the nonce file, which fences the old holder permanently. If that holder resumes in the
+//! middle of its commit, it gets "not found". It can neither leave a file in its successor's lease nor replace the
+//! registry or its last good copy.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,29 +23,29 @@ use super::limits::Limits;
 use super::owner::Owner;
 use super::sweep::clear_any;
 
-/// The standing lease.
+/// Name of the active lease directory.
 pub(super) const LEASE: &str = ".registry.lease";
-/// How the names of leases in preparation begin; the nonce follows.
+/// Name prefix of lease directories in preparation. The nonce follows it.
 pub(super) const PREPARED: &str = ".registry.lease.";
-/// How the names of files begin that were moved out of a lease.
+/// Name prefix of files that were moved out of a lease.
 pub(super) const GONE: &str = ".registry.gone.";
 
-/// The last leases that this process was done with and may have left standing, as when the share gave no answer:
-/// it need not wait for itself until they are stale.
+/// Nonces of recent leases that this process may have failed to release, for example while the share was unresponsive.
+/// The process can break them without waiting for them to become stale.
 static LEFT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 const MOST_LEFT: usize = 64;
 
-/// The longest file of a nonce that is read, in bytes: host name and label have some hundred at most.
+/// Maximum size of a nonce file that is parsed, in bytes. The host name and label take a few hundred at most.
 const MAX_RECORD: usize = 4096;
 
-/// What the algorithm works with; the same for the whole of one update.
+/// The dependencies of one update.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) door: &'a dyn Door,
     pub(super) clock: &'a dyn Clock,
     pub(super) owner: &'a Owner,
     pub(super) limits: &'a Limits,
-    /// When the update gives up, on the clock's boottime.
+    /// The time since boot at which the update times out.
     pub(super) deadline: Duration,
 }
 
@@ -53,8 +54,7 @@ impl Context<'_> {
         self.clock.boottime() >= self.deadline
     }
 
-    /// Reads once more, and again, where that fails in passing: so does CIFS, with EINVAL, right after a rename
-    /// onto a file that is open.
+    /// Runs `read`, retrying twice after transient errors. CIFS returns EINVAL right after a rename over an open file.
     pub(super) fn read<T>(&self, read: impl Fn() -> Result<T, DoorError>) -> Result<T, DoorError> {
         let mut backoff = self.backoff();
         for _ in 0..2 {
@@ -71,7 +71,7 @@ impl Context<'_> {
     }
 }
 
-/// The content of the nonce's file.
+/// The content of the nonce file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
@@ -80,17 +80,17 @@ pub(super) struct Record {
     pub(super) since: String,
 }
 
-/// Who holds the lease, as far as its file tells.
+/// The lease holder, according to the nonce file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holder {
-    /// The process; `None` where the file cannot be read.
+    /// The holding process, or `None` if the file cannot be read.
     pub owner: Option<Owner>,
-    /// RFC 3339: when it made its lease ready, at most a few seconds before it took it; may be empty.
+    /// The time at which the lease was prepared, at most a few seconds before it was acquired. RFC 3339, or empty.
     pub since: String,
 }
 
 impl Holder {
-    /// What a nonce's file says; one that is longer than any of ours says nothing.
+    /// Parses a nonce file. An oversized or invalid file yields an unknown holder.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Self {
         let known = Some(bytes).filter(|bytes| bytes.len() <= MAX_RECORD);
@@ -104,19 +104,19 @@ impl Holder {
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.owner {
-            // Others wrote it: it is to stay on its line.
+            // Escape the text, because it is untrusted and must stay on one line.
             Some(owner) => write!(f, "{}", format!("{owner} since {}", self.since).escape_debug()),
             None => f.write_str("an unknown process"),
         }
     }
 }
 
-/// A lease that this process holds, unless it was taken away in the meantime.
+/// A lease that this process holds, unless another updater has broken it since.
 pub(super) struct Lease<'a> {
     cx: Context<'a>,
     nonce: String,
     record: Vec<u8>,
-    /// Before the request that took it was sent, on the clock's boottime.
+    /// The time since boot just before the acquiring request was sent.
     taken: Duration,
 }
 
@@ -125,35 +125,35 @@ impl<'a> Lease<'a> {
         Self { cx, nonce, record, taken }
     }
 
-    /// The file in which the last good copy is staged.
+    /// Returns the path of the staging file for the last good copy.
     pub(super) fn good(&self) -> String {
         format!("{LEASE}/{}.good", self.nonce)
     }
 
-    /// The file in which the document is staged.
+    /// Returns the path of the staging file for the document.
     pub(super) fn json(&self) -> String {
         format!("{LEASE}/{}.json", self.nonce)
     }
 
-    /// May it still commit, by the clock?
+    /// Returns whether the hold time still allows a commit.
     pub(super) fn in_time(&self) -> bool {
         self.cx.clock.boottime().saturating_sub(self.taken) < self.cx.limits.hold
     }
 
-    /// Is there time to do what others want, too? Most of it belongs to the commit.
+    /// Returns whether there is time to apply intents. Three quarters of the hold time are reserved for the commit.
     pub(super) fn has_spare_time(&self) -> bool {
         self.cx.clock.boottime().saturating_sub(self.taken) < self.cx.limits.hold / 4
     }
 
-    /// Is it still this process's? Opens the file anew: what is cached proves nothing.
+    /// Returns whether this process still holds the lease. Reopens the nonce file, because cached data proves nothing.
     pub(super) fn stands(&self) -> Result<bool, DoorError> {
         let path = format!("{LEASE}/{}", self.nonce);
         let found = optional(self.cx.read(|| self.cx.door.read(&path)))?;
         Ok(self.in_time() && found.is_some_and(|(bytes, _)| bytes == self.record))
     }
 
-    /// Gives it back. What fails here is tried again, then left to this process's next update, which knows it,
-    /// and to the waiters elsewhere, who find it stale.
+    /// Releases the lease, in up to three attempts. If they all fail, this process breaks the lease in its next update,
+    /// and other waiters break it once it is stale.
     pub(super) fn release(self) {
         let mut backoff = self.cx.backoff();
         for tries in 1.. {
@@ -169,14 +169,14 @@ impl<'a> Lease<'a> {
     }
 }
 
-/// Notes that nothing will be done under `nonce` any more, wherever its lease stands.
+/// Records that this process has abandoned the lease `nonce`, which may still exist on the share.
 pub(super) fn leave(nonce: String) {
     let mut left = left();
     left.truncate(MOST_LEFT - 1);
     left.push_front(nonce);
 }
 
-/// Is `nonce` the lease of an update of this process that has ended?
+/// Returns whether `nonce` belongs to a finished update of this process.
 pub(super) fn was_left(nonce: &str) -> bool {
     left().iter().any(|one| one == nonce)
 }
@@ -185,8 +185,8 @@ fn left() -> MutexGuard<'static, VecDeque<String>> {
     LEFT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Moves the files of `nonce` out of the standing lease, the nonce's last, and removes it if that empties it; or
-/// all in one, where the door would have it so.
+/// Removes the files of `nonce` from the active lease, the nonce file last, and removes the directory if it is then
+/// empty. Uses a single operation if the backend has one.
 pub(super) fn release(door: &dyn Door, nonce: &str) -> Result<(), DoorError> {
     if let Some(removed) = door.remove_whole(LEASE, nonce) {
         return optional(removed).map(drop);
@@ -202,8 +202,8 @@ pub(super) fn release(door: &dyn Door, nonce: &str) -> Result<(), DoorError> {
     Ok(())
 }
 
-/// Takes a lease away by the names of its files, those of the holder's staging first. Whatever has moved on
-/// in the meantime is not found, and so not touched.
+/// Breaks a lease by moving out the listed files, staging files first. If the lease has changed hands since the
+/// listing, these names no longer exist and the new lease is not affected.
 pub(super) fn take_away(door: &dyn Door, files: &[String]) -> Result<(), DoorError> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
     let mut gone = Vec::new();
@@ -215,7 +215,8 @@ pub(super) fn take_away(door: &dyn Door, files: &[String]) -> Result<(), DoorErr
     }
     remove_if_empty(door)?;
     for path in gone {
-        // A directory, perhaps: some WebDAV servers move one that comes second into the first. The lease is rid of it.
+        // This may be a directory, because some WebDAV servers move a second lease into the first. It is already out of
+        // the lease, so a failure is harmless.
         if let Err(err) = clear_any(door, &path) {
             tracing::debug!(%err, "cannot remove what lay in a lease");
         }
@@ -230,7 +231,7 @@ fn remove_if_empty(door: &dyn Door) -> Result<(), DoorError> {
     }
 }
 
-/// 32 hexadecimal digits that nobody else has.
+/// Returns a random nonce of 32 hexadecimal digits.
 pub(super) fn new_nonce() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

@@ -1,28 +1,28 @@
-//! How long each wait of the algorithm lasts.
+//! Timeouts of the update algorithm.
 
 use std::time::Duration;
 
-/// The algorithm's limits; the default is what programs use, tests use shorter ones.
+/// Timeouts of the update algorithm. The programs use the defaults, and tests use shorter values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// How long to stand in the queue before going on without it.
+    /// Maximum wait in the queue before proceeding without it.
     pub queue_wait: Duration,
-    /// How long the queue is left out once it was not had in time.
+    /// Time for which the queue is bypassed after a timeout.
     pub queue_out: Duration,
-    /// How long after taking the lease its holder may still commit.
+    /// Time after acquiring the lease during which the holder may commit.
     pub hold: Duration,
-    /// How long a lease, or the same bad bytes, must stand unchanged before they count as left behind. Well
-    /// above `hold`.
+    /// Time for which a lease or a corrupt file must stay unchanged before it counts as abandoned. Must be well above
+    /// `hold`.
     pub stale: Duration,
-    /// How long an update tries in all. Above `stale`.
+    /// Overall timeout of an update. Must be above `stale`.
     pub give_up: Duration,
-    /// How long bad bytes may be a torn read.
+    /// Time for which invalid content is treated as a possible torn read.
     pub torn: Duration,
-    /// The first pause between two looks.
+    /// Initial retry delay.
     pub retry_min: Duration,
-    /// The longest pause between two looks.
+    /// Maximum retry delay.
     pub retry_max: Duration,
-    /// The age at which files left behind by a dead holder are cleared away.
+    /// Age at which the leftover files of a dead holder are removed.
     pub stranded: Duration,
 }
 

@@ -1,15 +1,17 @@
-//! The registry: the one file in which the nodes of all forests find each other, and the one algorithm by
-//! which every program changes it.
+//! The registry, the file in which the nodes of all forests discover each other, and the algorithm that every program
+//! uses to change it.
 //!
-//! - [`model`] is the file's text as a value, [`claim()`], [`change`] and [`forests`] the pure changes to it, [`diff`]
-//!   their picture.
-//! - [`senders`] says from which addresses a node is let in.
-//! - [`door`] is the small trait over the directory the file lies in; [`fs`] is its file-system side. The other,
-//!   WebDAV, is morpheus's: this crate knows no HTTP.
-//! - [`update()`] changes a document under the lease, for those too who wait for it (`intent`); [`read()`] reads one without it.
-//! - [`clock`], [`owner`] and [`Limits`] are what the algorithm needs to know of time and of itself.
+//! - [`model`] represents the file. [`claim()`], [`change`] and [`forests`] are pure changes to it, and [`diff`]
+//!   displays them.
+//! - [`senders`] determines the source addresses from which a node is accepted.
+//! - [`door`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is in
+//!   morpheus, because this crate has no HTTP.
+//! - [`update()`] changes a document under the lease, including the changes of waiting updaters. [`read()`] reads a
+//!   document without the lease.
+//! - [`clock`], [`owner`] and [`Limits`] provide time, process identity and timeouts.
 //!
-//! Only `fs`, `beneath`, `flock`, `owner` and `clock` touch the system; `beneath` opens every file of the share.
+//! Only the file system backend, safe file opening, file locks, process identity and the clock access the operating
+//! system. Every file on the share is opened through the safe-open module.
 
 pub mod beneath;
 pub mod change;

@@ -1,5 +1,7 @@
-//! registry.json as a value. It stays the JSON it was: keys of others, their order and the digits of numbers
-//! survive; typed views are taken from it where somebody asks. Pure.
+//! The in-memory model of registry.json.
+//!
+//! The registry is held as JSON, so unknown keys, key order and the digits of numbers are preserved. Typed views are
+//! derived on demand. The module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,84 +17,85 @@ use crate::node_info::kind;
 use crate::time::rfc3339;
 use crate::version::Version;
 
-/// The port of NATS routes, where an entry names no other.
+/// Default port for NATS routes.
 pub(crate) const CLUSTER_PORT: u16 = 6222;
-/// The port of NATS monitoring, where an entry names no other.
+/// Default port for NATS monitoring.
 pub const MONITOR_PORT: u16 = 8222;
-/// The agent's port, where an entry names no other.
+/// Default port of the agent's HTTP server.
 pub const HEALTH_PORT: u16 = 8223;
 
-/// Where an entry, and a forest's record, name a server's version.
+/// Key of the nats-server version, in an entry's metadata and in a forest record.
 pub(super) const ENGINE_VERSION: &str = "engine_version";
-/// Where an entry names an older one, with which a person has gone on.
-/// In an entry's metadata: its agent's port speaks TLS as well.
+/// Metadata key that indicates that the agent's port also serves TLS.
 pub(super) const HTTPS: &str = "https";
+/// Metadata key for the engine version that the operator accepted for a downgrade.
 pub(super) const ENGINE_ACCEPTED: &str = "engine_accepted";
-/// Where an entry tells of a copy of its node.
+/// Metadata key in which a clone of the node records its address.
 pub(super) const COPY_AT: &str = "copy_at";
 
-/// The whole registry, of a shape that was checked.
+/// A registry whose structure has been validated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Registry(Map<String, Value>);
 
-/// One node as its forest's list has it.
+/// One node's entry in its forest's list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
     /// The node's id.
     pub id: String,
-    /// The node's address as written; may be anything, also empty.
+    /// The node's address as written. It is not validated and may be empty.
     pub ip: String,
-    /// The forest it says it belongs to; where it says nothing, the forest whose list it stands in.
+    /// The forest id in the entry. Defaults to the forest whose list contains the entry.
     pub forest_id: String,
-    /// `active`, or what others wrote.
+    /// `active`, or a value written by another program.
     pub status: Option<String>,
-    /// RFC 3339.
+    /// Creation time, RFC 3339.
     pub created_at: Option<String>,
-    /// Ports and instance, and what others wrote.
+    /// Ports, the instance id and any keys written by other programs.
     pub metadata: BTreeMap<String, String>,
 }
 
 impl Entry {
-    /// The node's address; `None`: what stands there is none.
+    /// Returns the node's address, or `None` if `ip` is invalid.
     #[must_use]
     pub fn address(&self) -> Option<Address> {
         self.ip.parse().ok()
     }
 
-    /// The port of its NATS monitoring.
+    /// Returns the node's NATS monitoring port.
     #[must_use]
     pub fn monitor_port(&self) -> u16 {
         self.port("monitor_port", MONITOR_PORT)
     }
 
-    /// The port of its agent.
+    /// Returns the port of the agent's HTTP server.
     #[must_use]
     pub fn health_port(&self) -> u16 {
         self.port("health_port", HEALTH_PORT)
     }
 
-    /// Does that port speak TLS, by the node's certificate, as well?
+    /// Returns whether the agent's port also serves TLS, with the node's certificate.
     #[must_use]
     pub fn serves_https(&self) -> bool {
         self.metadata.get(HTTPS).is_some_and(|told| told == "true")
     }
 
-    /// The server that its engine has to be at least as new as: the newest that wrote its store, or an older one with
-    /// which a person has gone on.
+    /// Returns the minimum nats-server version for the node's engine: the downgrade that the operator accepted, or else
+    /// the newest version that wrote its store.
     #[must_use]
     pub fn engine(&self) -> Option<Version> {
         let told = |key| self.metadata.get(key).and_then(|version| version.parse().ok());
         told(ENGINE_ACCEPTED).or_else(|| told(ENGINE_VERSION))
     }
 
-    /// Which installation wrote it: a digest of machine-id and state_dir. Earlier tools wrote none.
+    /// Returns the id of the installation that wrote the entry, a digest of machine-id and state_dir. Legacy tools
+    /// wrote none.
     #[must_use]
     pub fn instance(&self) -> Option<&str> {
         self.metadata.get("instance").map(String::as_str)
     }
 
-    /// Where a copy of this node is, the agent of another machine that has the same identity: its health port, as that
-    /// agent wrote it here.
+    /// Returns the health endpoint of a clone of this node, which is another machine with the same identity. The
+    /// clone's agent records it.
     #[must_use]
     pub fn copy_at(&self) -> Option<SocketAddr> {
         self.metadata.get(COPY_AT)?.parse().ok()
@@ -122,12 +125,12 @@ impl Entry {
 }
 
 impl Registry {
-    /// The registry of a root whose shape was checked.
+    /// Wraps a root object that has already been validated.
     pub(super) fn of(root: Map<String, Value>) -> Self {
         Self(root)
     }
 
-    /// The nodes of a forest, in the file's order; empty for an unknown forest.
+    /// Returns the entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
     pub fn entries(&self, forest: &ForestId) -> Vec<Entry> {
         let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str()));
@@ -135,7 +138,7 @@ impl Registry {
         list.into_iter().flatten().map(|value| Entry::of(forest.as_str(), value)).collect()
     }
 
-    /// The ids of all nodes of all forests, those taken out on purpose too.
+    /// Returns the ids of all nodes of all forests, including those with a tombstone.
     #[must_use]
     pub fn every_node(&self) -> BTreeSet<String> {
         let object = |key| self.0.get(key).and_then(Value::as_object).into_iter().flatten();
@@ -145,19 +148,20 @@ impl Registry {
         there.chain(removed.flat_map(|removed| removed.keys().cloned())).collect()
     }
 
-    /// The record that the laptop made of a forest; `None`: this registry does not know it.
+    /// Returns the forest record that the CLI created, or `None` if the forest is unknown.
     #[must_use]
     pub fn forest(&self, forest: &ForestId) -> Option<&Map<String, Value>> {
         self.0.get("forests")?.get(forest.as_str())?.as_object()
     }
 
-    /// The newest server that the forest's nodes live by, as their agents noted it.
+    /// Returns the highest engine version of the forest's nodes, as recorded by their agents.
     #[must_use]
     pub fn engine(&self, forest: &ForestId) -> Option<Version> {
         self.forest(forest)?.get(ENGINE_VERSION)?.as_str()?.parse().ok()
     }
 
-    /// When a node was taken out on purpose, as written (RFC 3339); `None`: it was not.
+    /// Returns the time at which the node was deliberately removed, as written (RFC 3339), or `None` if it has no
+    /// tombstone.
     #[must_use]
     pub fn tombstone(&self, forest: &ForestId, node: &NodeId) -> Option<String> {
         match self.forest(forest)?.get("removed")?.get(node.as_str())? {
@@ -167,7 +171,7 @@ impl Registry {
         }
     }
 
-    /// The list of a forest, made if need be.
+    /// Returns the forest's list of entries, creating it if necessary.
     pub(super) fn nodes_mut(&mut self, forest: &ForestId) -> &mut Vec<Value> {
         let list = object_in(&mut self.0, "nodes").entry(forest.as_str()).or_insert(Value::Null);
         if !list.is_array() {
@@ -176,7 +180,7 @@ impl Registry {
         list.as_array_mut().expect("a list since the line above")
     }
 
-    /// The record of a forest, made if need be.
+    /// Returns the forest's record, creating it if necessary.
     pub(super) fn forest_mut(&mut self, forest: &ForestId) -> &mut Map<String, Value> {
         let forests = object_in(&mut self.0, "forests");
         let known = forests.contains_key(forest.as_str());
@@ -187,23 +191,23 @@ impl Registry {
         record
     }
 
-    /// The whole file.
+    /// Returns the root object.
     pub(super) fn root(&self) -> &Map<String, Value> {
         &self.0
     }
 
-    /// The whole file.
+    /// Returns the root object for modification.
     pub(super) fn root_mut(&mut self) -> &mut Map<String, Value> {
         &mut self.0
     }
 
-    /// Notes the time of a change.
+    /// Sets `updated_at`.
     pub(super) fn touch(&mut self, now: Timestamp) {
         self.0.insert("updated_at".to_owned(), rfc3339(now).into());
     }
 }
 
-/// The object at `key`, put there where nothing or null stands.
+/// Returns the object at `key`, replacing a missing or non-object value with an empty object.
 pub(super) fn object_in<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Map<String, Value> {
     let slot = map.entry(key).or_insert(Value::Null);
     if !slot.is_object() {
@@ -212,7 +216,7 @@ pub(super) fn object_in<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a m
     slot.as_object_mut().expect("an object since the line above")
 }
 
-/// A key in a message, which others have written: as long as a name may be, and on one line.
+/// Formats an untrusted key for a message: truncated to the maximum id length, and escaped to stay on one line.
 pub(super) fn shown(key: &str) -> String {
     key.chars().take(MAX_LEN).flat_map(char::escape_debug).collect()
 }
@@ -221,7 +225,7 @@ pub(super) fn wrong(place: &str, due: &str, found: &Value) -> Corrupt {
     Corrupt(format!("{place} holds {} where {due} is due", kind(found)))
 }
 
-/// Has the registry the shape that it should?
+/// Validates the structure of the registry.
 pub(super) fn check(root: &Map<String, Value>) -> Result<(), Corrupt> {
     for (id, record) in objects(root, "forests", "forests")? {
         let place = format!("forests.{}", shown(id));
@@ -267,7 +271,7 @@ fn check_text(place: &str, value: Option<&Value>) -> Result<(), Corrupt> {
     }
 }
 
-/// The pairs of the object at `key`; none where it is missing or null.
+/// Iterates over the object at `key`. A missing or null value is an empty object.
 fn objects<'a>(
     map: &'a Map<String, Value>,
     key: &str,

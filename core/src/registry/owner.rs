@@ -1,5 +1,5 @@
-//! Who holds a lease: enough to name the process to a person, and to know on the same machine that it is gone.
-//! Reads /proc and nothing else.
+//! The identity of a lease holder. It names the process in messages, and lets another process on the same machine
+//! detect that the holder has exited. The only files read are in /proc.
 
 use std::fmt;
 use std::fs;
@@ -11,33 +11,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::proc::{boot_id, stat};
 
-/// What tells this program from the one that this process was before an exec: both have the same number and start.
+/// Random id of this process image. An exec changes it, whereas the pid and start time stay the same.
 static IMAGE: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
 
-/// One process of one boot of one machine. What could not be found out is empty or 0, and then never counts
-/// as known.
+/// Identifies one process in one boot of one machine. A value that could not be determined is empty or 0, and is
+/// treated as unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Owner {
-    /// What the process calls itself, such as `forest-agent grove-node-1`.
+    /// The name that the process gives itself, such as `forest-agent grove-node-1`.
     #[serde(rename = "owner")]
     pub label: String,
     /// The machine's host name.
     pub host: String,
     /// The kernel's id of this boot.
     pub boot_id: String,
-    /// The process.
+    /// The process id.
     pub pid: u32,
-    /// When it began, in clock ticks since boot: tells it from a later process of the same number.
+    /// Start time in clock ticks since boot. It distinguishes the process from a later one that reuses the pid.
     pub pid_start: u64,
-    /// The namespace the number is valid in, such as `pid:[4026531836]`.
+    /// The PID namespace, such as `pid:[4026531836]`.
     pub pid_ns: String,
-    /// The program the process runs, by an id that each exec makes anew. Only the process itself can compare it.
+    /// Random id of the process image, regenerated on each exec. Only the process itself can compare it.
     pub image: String,
 }
 
 impl Owner {
-    /// This process, under the name `label`.
+    /// Returns the identity of this process, with the name `label`.
     #[must_use]
     pub fn current(label: &str) -> Self {
         let pid = std::process::id();
@@ -53,8 +53,10 @@ impl Owner {
         }
     }
 
-    /// Is the process, or the program it ran, certainly gone, as far as `here`, a process of this moment, can tell? Only for the same
-    /// boot and the same namespace of process numbers; a process that cannot be looked at is not gone.
+    /// Returns whether this owner has certainly exited, or was replaced by an exec of the running process `here`.
+    ///
+    /// This can be determined only within the same boot and PID namespace. A process that cannot be inspected counts as
+    /// alive.
     #[must_use]
     pub fn is_gone(&self, here: &Owner) -> bool {
         let known = !self.boot_id.is_empty() && !self.pid_ns.is_empty() && self.pid_start != 0;
@@ -70,7 +72,7 @@ impl Owner {
         if stat(self.pid).is_ok_and(|stat| stat.start_time != self.pid_start) {
             return true;
         }
-        // This process, but before an exec?
+        // The owner may be this same process before an exec.
         let same = (self.pid, self.pid_start) == (here.pid, here.pid_start);
         same && !self.image.is_empty() && self.image != here.image
     }
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reaped_child_and_a_reused_number_are_gone() {
+    fn owner_is_gone_when_reaped_or_its_pid_is_reused() {
         let me = Owner::current("test");
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_before_an_exec_is_gone() {
+    fn owner_is_gone_after_an_exec() {
         let me = Owner::current("test");
         let before = Owner { image: "0123456789abcdef".into(), ..me.clone() };
         assert!(before.is_gone(&me));
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_known_of_another_boot_or_namespace() {
+    fn owner_from_another_boot_or_pid_namespace_is_never_gone() {
         let me = Owner::current("test");
         let dead = Owner { pid_start: me.pid_start + 1, ..me.clone() };
         assert!(!Owner { boot_id: "other".into(), ..dead.clone() }.is_gone(&me));

@@ -1,4 +1,4 @@
-//! Reading a document without the lease: for everybody who only looks. Changes nothing.
+//! Reads a document without taking the lease. Nothing here writes.
 
 use super::clock::{Backoff, Clock};
 use super::document::{Corrupt, Document, Files, join};
@@ -7,18 +7,18 @@ use super::format;
 use super::limits::Limits;
 use crate::reason::Reason;
 
-/// A document as it stood at one moment.
+/// A document as read at one point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Snapshot<D> {
     /// The document.
     pub doc: D,
     /// The file's bytes.
     pub bytes: Vec<u8>,
-    /// The door's mark of this state.
+    /// The backend's version marker for this content.
     pub tag: Tag,
 }
 
-/// A document that is not there.
+/// Details of a missing document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file} {}", match (empty, copy) {
     (true, _) => "is empty, and no good copy of it exists",
@@ -26,29 +26,29 @@ pub struct Snapshot<D> {
     (false, false) => "does not exist",
 })]
 pub struct Absent {
-    /// The file.
+    /// The file's full path or URL.
     pub file: String,
-    /// Whether there is a file with nothing in it.
+    /// Whether the file exists but is empty.
     pub empty: bool,
-    /// Whether the last good copy can be read: then the next update puts it back, and nobody may begin anew.
+    /// Whether the last good copy is valid. If so, the next update restores it, and a new document must not be created.
     pub copy: bool,
 }
 
-/// Why a document cannot be read.
+/// Error returned when a document cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// There is no file, or an empty one where nothing ever stood.
+    /// The file is missing, or it is empty and has no last good copy.
     #[error("{0}")]
     Missing(Absent),
-    /// The file is not the document; a torn read would have passed by now.
+    /// The file is invalid, and has been for too long to be a torn read.
     #[error("{file} is corrupt, {}", if *copy { "its last good copy is still there" } else { "and no good copy of it exists" })]
     Corrupt {
-        /// The file.
+        /// The file's full path or URL.
         file: String,
-        /// Where and how.
+        /// The location and nature of the corruption.
         #[source]
         what: Corrupt,
-        /// Whether the last good copy can be read.
+        /// Whether the last good copy is valid.
         copy: bool,
     },
     /// The file cannot be read.
@@ -57,7 +57,7 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// The stable code.
+    /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
@@ -69,17 +69,17 @@ impl ReadError {
     }
 }
 
-/// What stands in a document's place.
+/// The raw content at a document's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stands {
     Nothing,
     Bytes(Vec<u8>),
-    /// What is not looked into: a file that is too big, or no file at all. What it is, in words.
+    /// An oversized or non-regular file, which is not read. The value describes it.
     Unfit(String),
 }
 
 impl Stands {
-    /// Is there no file, or one with nothing but white space in it?
+    /// Returns whether the file is missing or contains only whitespace.
     pub(super) fn is_blank(&self) -> bool {
         match self {
             Self::Nothing => true,
@@ -89,7 +89,7 @@ impl Stands {
     }
 }
 
-/// Reads `path`, whatever stands there.
+/// Reads `path`. A missing, oversized or non-regular file is a result and not an error.
 pub(super) fn stands(door: &dyn Door, path: &str) -> Result<(Stands, Tag), DoorError> {
     judged(door.read(path))
 }
@@ -108,13 +108,13 @@ fn judged(read: Result<(Vec<u8>, Tag), DoorError>) -> Result<(Stands, Tag), Door
     }
 }
 
-/// What one look found.
+/// The result of one attempt to read a document.
 pub(super) enum Found<D> {
     Good(Snapshot<D>),
     Bad(Bad),
 }
 
-/// What is no document, and why.
+/// Content that is not a valid document, with the reason.
 pub(super) struct Bad {
     pub(super) stands: Stands,
     pub(super) tag: Tag,
@@ -122,7 +122,7 @@ pub(super) struct Bad {
 }
 
 impl Bad {
-    /// The error for a file that stays so.
+    /// Returns the error to report if the content stays invalid.
     fn told<D>(self, file: String, copy: &LastGood<D>) -> ReadError {
         let missing = self.stands == Stands::Nothing;
         let good = matches!(copy, LastGood::Good(_));
@@ -133,12 +133,12 @@ impl Bad {
     }
 }
 
-/// One look at the document.
+/// Reads and parses the document once.
 pub(super) fn look<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
     found(door, files, stands(door, &files.file)?)
 }
 
-/// The same under the lease: what is worked out from it must be the newest.
+/// Reads and parses the document for the lease holder, which must see the latest content.
 pub(super) fn look_anew<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
     found(door, files, judged(door.read_anew(&files.file))?)
 }
@@ -163,7 +163,7 @@ fn found<D: Document>(
     Ok(Found::Bad(Bad { stands, tag, what }))
 }
 
-/// The last good copy, if it is one.
+/// Reads and parses the last good copy.
 pub(super) fn last_good<D: Document>(door: &dyn Door, files: &Files) -> Result<LastGood<D>, DoorError> {
     Ok(match stands(door, &files.last_good)?.0 {
         Stands::Nothing => LastGood::None,
@@ -175,17 +175,18 @@ pub(super) fn last_good<D: Document>(door: &dyn Door, files: &Files) -> Result<L
     })
 }
 
-/// What the last good copy is worth.
+/// The state of the last good copy.
 pub(super) enum LastGood<D> {
     Good(D),
     Bad,
     None,
 }
 
-/// The document with what its last good copy knows, where another program has dropped that; `None`: it is whole.
+/// Repairs `doc` from its last good copy if another program has dropped keys. Returns `None` if no repair is needed or
+/// possible.
 ///
 /// # Errors
-/// [`DoorError`] where the copy cannot be read.
+/// Returns [`DoorError`] if the copy cannot be read.
 pub fn whole<D: Document>(door: &dyn Door, files: &Files, doc: &D) -> Result<Option<D>, DoorError> {
     if !doc.may_be_cut() {
         return Ok(None);
@@ -196,12 +197,13 @@ pub fn whole<D: Document>(door: &dyn Door, files: &Files, doc: &D) -> Result<Opt
     })
 }
 
-/// Reads the document. A read that is torn, or fails as a network file system does in passing, is tried again
-/// for at most `limits.torn`; so is a document that is missing although there is a copy of it. Where neither stands, a second
-/// look a pause later has to find the same.
+/// Reads the document.
+///
+/// A torn read, a transient error, and a missing document that has a last good copy are retried for at most
+/// `limits.torn`. If both files are missing, a second read after a short delay must confirm it.
 ///
 /// # Errors
-/// [`ReadError`]: missing, corrupt and unreadable are told apart.
+/// Returns [`ReadError`] if the document is missing, corrupt or unreadable.
 pub fn read<D: Document>(
     door: &dyn Door,
     clock: &dyn Clock,
@@ -218,7 +220,8 @@ pub fn read<D: Document>(
             Ok(Found::Bad(bad)) => match last_good::<D>(door, files) {
                 Ok(copy) => {
                     nothing = bad.stands == Stands::Nothing && matches!(copy, LastGood::None);
-                    // Both names may have been free for a moment, one after the other: looked at twice.
+                    // A writer may have moved each file aside just as it was read, so require two such results in a
+                    // row.
                     (bad.told(door.shown(&files.file), &copy), !(nothing && nothing_before))
                 }
                 Err(err) => unreadable(err),
@@ -233,17 +236,17 @@ pub fn read<D: Document>(
     }
 }
 
-/// The error, and whether it may pass.
+/// Converts the error and returns whether it may be transient.
 fn unreadable(err: DoorError) -> (ReadError, bool) {
-    // Apache forbids what it cannot open, also where the name was free for a moment only.
+    // Apache responds "forbidden" for a file that it cannot open, even if the file was only missing briefly.
     let passes = matches!(err.kind, Kind::Ambiguous | Kind::Other | Kind::Denied);
     (err.into(), passes)
 }
 
-/// The names of the quarantined copies of a document, oldest first; a person looks at them and deletes them.
+/// Returns the paths of a document's quarantined copies, oldest first. The operator inspects and deletes them.
 ///
 /// # Errors
-/// [`DoorError`] where the directory cannot be listed.
+/// Returns [`DoorError`] if the directory cannot be listed.
 pub fn corrupt_copies(door: &dyn Door, files: &Files) -> Result<Vec<String>, DoorError> {
     let names = optional(door.list(files.dir()))?.unwrap_or_default();
     let mut copies: Vec<String> = names.iter().map(|name| join(files.dir(), name)).collect();

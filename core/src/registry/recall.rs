@@ -1,9 +1,11 @@
-//! What a registry has lost, put back from a copy that knows it still. Pure.
+//! Repairs a registry that has lost data, from a copy that still has it. The module is pure.
 //!
-//! Three things lose something: a program that drops the keys that it does not know; a person who puts an old copy back;
-//! and whoever deletes registry.json and its last good copy. The [`revision`](super::revision) tells each of them from a
-//! change that was meant. Whatever is put back, tombstones and `next_node` only grow; a forest that was planted anew
-//! since is left as it is, and none is taken away.
+//! Data is lost in three ways: a program drops the keys that it does not know, an operator restores an old copy, or
+//! registry.json and its last good copy are deleted. The [`revision`](super::revision) distinguishes each of these from
+//! an intended change.
+//!
+//! A repair never removes a tombstone or a forest, and never lowers `next_node`. It does not touch a forest that was
+//! planted again after the copy was made.
 
 use std::collections::BTreeSet;
 
@@ -12,19 +14,19 @@ use serde_json::{Map, Value};
 use super::model::{Registry, object_in};
 use super::revision::{KEY, Revision};
 
-/// How a registry came to lose something.
+/// The way in which a registry lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
-    /// There is nothing in it: all of the copy is missing.
+    /// The registry is empty, so everything in the copy is missing.
     All,
-    /// Another program wrote it: what it has is the newest, and keys are missing.
+    /// Another program wrote the registry. Its values are the newest, but keys are missing.
     Keys,
-    /// It is an old copy: what it has that the newer one has too is old.
+    /// The registry was rolled back. Values that the newer copy also has are outdated.
     Time,
 }
 
 impl Registry {
-    /// The registry with all that `copy` knows and it has lost; `None`: it has lost nothing.
+    /// Returns the registry with its lost data restored from `copy`, or `None` if nothing was lost.
     #[must_use]
     pub fn recalled(&self, copy: &Self) -> Option<Self> {
         let loss = self.loss(copy)?;
@@ -44,7 +46,7 @@ impl Registry {
         (next != *self).then_some(next)
     }
 
-    /// Has another program dropped what it does not know, as far as this text tells alone?
+    /// Returns whether the revision is missing, which suggests that another program dropped unknown keys.
     pub(super) fn is_uncounted(&self) -> bool {
         Revision::of(self.root()).is_none()
     }
@@ -93,7 +95,7 @@ impl Registry {
         if loss == Loss::Time {
             nodes.retain(|entry| !removed.contains(id(entry)) || has(&known, entry));
         }
-        // Another program's list of nodes is taken as it is: what it lacks may have been taken out.
+        // Keep another program's node list as it is, because it may have removed nodes deliberately.
         if loss != Loss::Keys || nodes.is_empty() {
             let missing =
                 known.into_iter().filter(|entry| !has(&nodes, entry) && !removed.contains(id(entry)));
@@ -105,14 +107,14 @@ impl Registry {
     }
 }
 
-/// Was a forest of this name planted anew?
+/// Returns whether the records belong to different forests with the same name.
 fn is_another(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     let planted =
         |record: &Map<String, Value>| record.get("created_at").and_then(Value::as_str).map(str::to_owned);
     matches!((planted(one), planted(other)), (Some(one), Some(other)) if one != other)
 }
 
-/// The newer record with what the older one alone has.
+/// Returns the newer record plus the keys and tombstones that only the older one has, and the higher `next_node`.
 fn merged(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String, Value> {
     let mut next = newer.clone();
     for (key, value) in older {
@@ -131,7 +133,7 @@ fn merged(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String,
     next
 }
 
-/// The tombstones of a record.
+/// Iterates over the tombstones of a record.
 fn removed(record: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
     let tombstones = record.get("removed").and_then(Value::as_object).into_iter().flatten();
     tombstones.filter(|(_, since)| !since.is_null())

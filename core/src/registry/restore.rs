@@ -1,5 +1,5 @@
-//! A document that has gone bad: how long that is only suspected, and how its bytes are set aside before the
-//! last good copy takes their place. A bad document is never replaced by a fresh one.
+//! Handles a corrupt document: waits to confirm the corruption, and quarantines the content before the last good copy
+//! is restored. A corrupt document is never replaced by an empty one.
 
 use std::time::Duration;
 
@@ -9,20 +9,21 @@ use super::lease::{Context, new_nonce};
 use super::read::{Stands, corrupt_copies, stands};
 use crate::time::compact;
 
-/// How the names of copies begin while they are written.
+/// Name prefix of quarantine copies while they are being written.
 pub(super) const NEW: &str = ".registry.new.";
 
-/// So many of the copies that are there are compared with a new one, the youngest first: the lease does not last for all.
+/// Maximum number of existing quarantine copies, newest first, to check for a duplicate. The hold time of the lease is
+/// too short to check them all.
 const MOST_COMPARED: usize = 8;
 
-/// What an update put back.
+/// Details of a restore from the last good copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// The name of the copy that keeps the corrupt bytes; `None` where the file was missing.
+    /// The path of the quarantined content, or `None` if the file was missing.
     pub quarantined: Option<String>,
 }
 
-/// What stands in a document's place and is none, and since when it has been the same.
+/// Invalid content at a document's path, and the time at which it was first seen.
 #[derive(Debug)]
 pub(super) struct Suspicion {
     stands: Stands,
@@ -30,7 +31,7 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Notes what was seen in place of a document: the same as before, or something that starts anew.
+    /// Records invalid content and returns how long it has been unchanged. Different content restarts the timer.
     pub(super) fn note(suspicion: &mut Option<Self>, found: &Stands, now: Duration) -> Duration {
         match suspicion {
             Some(known) if known.stands == *found => now.saturating_sub(known.since),
@@ -41,8 +42,8 @@ impl Suspicion {
         }
     }
 
-    /// Waits, without the lease, until something else stands there, or the same has stood there for `patience`.
-    /// Tells whether the suspicion still holds.
+    /// Waits without the lease until the content changes or has been unchanged for `patience`. Returns `false` if it
+    /// changed.
     pub(super) fn lasts(
         &self,
         cx: &Context<'_>,
@@ -55,7 +56,7 @@ impl Suspicion {
             match stands(cx.door, &files.file) {
                 Ok((found, _)) if found != self.stands => return Ok(false),
                 Err(err) if !err.passes() && err.kind != Kind::Other => return Err(err),
-                // The same, or not known.
+                // The content is unchanged, or the read failed transiently.
                 _ => {}
             }
         }
@@ -63,9 +64,9 @@ impl Suspicion {
     }
 }
 
-/// Keeps `bytes` in a file named by the time, and returns its name; a copy that exists already is enough.
+/// Saves `bytes` in a timestamped quarantine file and returns its path. Reuses an existing file with the same content.
 pub(super) fn quarantine(cx: &Context<'_>, files: &Files, bytes: &[u8]) -> Result<String, DoorError> {
-    // A listing that is too long to be read costs one more copy.
+    // If the listing is too large to read, the only cost is a possible duplicate.
     let copies = match corrupt_copies(cx.door, files) {
         Err(err) if err.kind == Kind::TooBig => Vec::new(),
         copies => copies?,
@@ -75,7 +76,7 @@ pub(super) fn quarantine(cx: &Context<'_>, files: &Files, bytes: &[u8]) -> Resul
             return Ok(name);
         }
     }
-    // Written aside and moved: no half a copy ever bears the name.
+    // Write to a temporary name and rename, so that a quarantine file is never partial.
     let staged = format!("{NEW}{}", new_nonce());
     cx.door.write_new(&staged, bytes)?;
     let name = format!("{}{}", files.corrupt_prefix(), compact(cx.clock.now()));
@@ -86,8 +87,8 @@ pub(super) fn quarantine(cx: &Context<'_>, files: &Files, bytes: &[u8]) -> Resul
     moved
 }
 
-/// Moves away what cannot be copied: a file that is too big, or no file. Returns its new name. Where another has put a document
-/// there in the meantime, that is put back; `None`.
+/// Quarantines an oversized or non-regular file by renaming it, and returns the new path. If another writer has
+/// replaced it with a readable file in the meantime, moves that back and returns `None`.
 pub(super) fn set_aside(cx: &Context<'_>, files: &Files) -> Result<Option<String>, DoorError> {
     let name = format!("{}{}", files.corrupt_prefix(), compact(cx.clock.now()));
     let name = move_to_free_name(cx.door, &files.file, &name)?;
@@ -98,7 +99,7 @@ pub(super) fn set_aside(cx: &Context<'_>, files: &Files) -> Result<Option<String
     Ok(None)
 }
 
-/// Two corruptions within one second: the second is numbered.
+/// Moves `staged` to `name`, appending a number if another corruption in the same second has used that name.
 fn move_to_free_name(door: &dyn Door, staged: &str, name: &str) -> Result<String, DoorError> {
     let mut free = name.to_owned();
     for number in 2.. {

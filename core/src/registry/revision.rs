@@ -1,17 +1,17 @@
-//! Which of two texts of one document is the newer one: every update counts on from the text that it replaces. The
-//! clocks of many machines cannot tell. Pure.
+//! Document revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
+//! of different machines are not comparable. The module is pure.
 //!
-//! The key `revision` is `<line>.<count>`. The line tells one document from another that began anew in its place. A program
-//! that drops unknown keys drops this one too, which reveals the loss.
+//! The key `revision` has the form `<line>.<count>`. The first part identifies the lineage, and differs for a document
+//! that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the loss.
 
 use serde_json::{Map, Value};
 
 use crate::program::Sha256;
 
-/// The key, in the root of a document.
+/// The key of the revision in a document's root object.
 pub(crate) const KEY: &str = "revision";
 
-/// How far a document is.
+/// A document's lineage and update count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Revision {
     line: String,
@@ -19,19 +19,20 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    /// What a document says of itself.
+    /// Parses the revision of a document, if it has a valid one.
     pub(crate) fn of(text: &Map<String, Value>) -> Option<Self> {
         let (line, count) = text.get(KEY)?.as_str()?.rsplit_once('.')?;
         Some(Self { line: line.to_owned(), count: count.parse().ok()? })
     }
 
-    /// Is it of the same line, and older?
+    /// Returns whether this revision has the same lineage as `other` and is older.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.line == other.line && self.count < other.count
     }
 }
 
-/// Counts on: `next` takes the place of `before`. One that was put back from a newer copy keeps its own.
+/// Increments the revision of `next`, which replaces `before`. A document restored from a newer copy keeps that copy's
+/// revision.
 pub(crate) fn count_on(next: &mut Map<String, Value>, before: &Map<String, Value>) {
     let known = Revision::of(before);
     if Revision::of(next) != known {
@@ -44,7 +45,8 @@ pub(crate) fn count_on(next: &mut Map<String, Value>, before: &Map<String, Value
     next.insert(KEY.to_owned(), format!("{}.{}", revision.line, revision.count).into());
 }
 
-/// What a document begins with tells it from every other: times, addresses and instances are in it.
+/// Derives a lineage id from the initial content, which is unique because it contains times, addresses and instance
+/// ids.
 fn line(text: &Map<String, Value>) -> String {
     Sha256::of(serde_json::to_vec(text).unwrap_or_default()).prefix(4)
 }
@@ -60,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_counts_on_and_a_newer_copy_keeps_its_count() {
+    fn update_increments_the_revision_unless_restored_from_a_newer_copy() {
         let (first, mut next) = (map(&json!({"a": 1})), map(&json!({"a": 2})));
         count_on(&mut next, &first);
         let one = Revision::of(&next).unwrap();

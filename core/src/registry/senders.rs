@@ -1,19 +1,21 @@
-//! From which addresses a node may send: its own, and those that its entry's `metadata.addresses` names, separated by
-//! commas. The other nodes' firewalls let them in, so what others can write there is held short: single addresses of
-//! hosts that others can reach, and few of them. Pure.
+//! The source addresses of a node: its own address, plus the comma-separated list in its entry's `metadata.addresses`.
+//!
+//! The firewalls of the other nodes allow these addresses, and any client of the share can write the list. It is
+//! therefore restricted to a few single, routable host addresses. The module is pure.
 
 use std::collections::BTreeSet;
 
 use super::model::Entry;
 use crate::address::{Address, Class};
 
-/// The key in an entry's metadata. An entry without it sends from its `ip` alone.
+/// The key in an entry's metadata. Without it, `ip` is the only source address.
 pub(super) const KEY: &str = "addresses";
-/// The most addresses that a node is let in from, its own among them: both families, and the temporary ones of a week.
+/// Maximum number of source addresses per node, including its own. This covers both address families and a week of
+/// temporary addresses.
 pub const MOST_ADDRESSES: usize = 16;
 
 impl Entry {
-    /// Every address that the node may send from, `ip` first; none where that is no address.
+    /// Returns the node's source addresses, `ip` first. Empty if `ip` is invalid.
     #[must_use]
     pub fn addresses(&self) -> Vec<Address> {
         let Some(own) = self.address() else { return Vec::new() };
@@ -23,11 +25,11 @@ impl Entry {
     }
 }
 
-/// What `addresses` is to say of a node at `own` that may send from `others` too, those first that matter most; `None`:
-/// nothing, because there are no others.
+/// Returns the value of `addresses` for a node at `own`, or `None` if it has no other usable address. `others` is
+/// ordered by importance.
 pub(super) fn told(own: Address, others: &[Address]) -> Option<String> {
     let all = bounded(own, others.iter().copied());
-    // In one order, whatever the machine's was: the entry is to change only where they do.
+    // Sort the addresses, so that the entry changes only when the set changes.
     let others: BTreeSet<_> = all[1..].iter().copied().collect();
     let texts: Vec<_> = [own].into_iter().chain(others).map(|address| address.to_string()).collect();
     (texts.len() > 1).then(|| texts.join(","))
@@ -59,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_single_address_of_a_reachable_host_opens_nothing() {
+    fn source_addresses_are_limited_to_a_few_routable_hosts() {
         let hostile = "0.0.0.0, ::,0.0.0.0/0,::/0,10.0.0.0/8,127.0.0.1,::1,fe80::1,ff02::1,255.255.255.255,any,,\
                        203.0.113.9";
         assert_eq!(texts(&entry("fd00::1", hostile)), ["fd00::1", "203.0.113.9"]);
@@ -70,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_as_it_was_where_there_is_nothing_to_tell() {
+    fn addresses_key_is_omitted_without_additional_addresses() {
         let own = "fd00::1".parse().unwrap();
         assert_eq!(told(own, &[]), None);
         assert_eq!(told(own, &[own, "fe80::1".parse().unwrap()]), None);
@@ -78,7 +80,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_told_is_read(own: u128, others in prop::collection::vec(any::<u32>(), 0..40)) {
+        fn source_addresses_round_trip_through_the_entry(own: u128, others in prop::collection::vec(any::<u32>(), 0..40)) {
             let Ok(own) = Address::try_from(std::net::IpAddr::from(own.to_be_bytes())) else { return Ok(()) };
             let others: Vec<_> = others
                 .into_iter()

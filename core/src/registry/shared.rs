@@ -1,4 +1,4 @@
-//! The registry as a document that many write: its text, and what is done to it for others.
+//! Implements the shared document trait for the registry: parsing, rendering, repair and intents.
 
 use serde_json::{Value, json};
 
@@ -43,7 +43,7 @@ impl Document for Registry {
         self.is_uncounted()
     }
 
-    /// An intent is a [`Claim`]. One that has to be asked about first is left to the node itself.
+    /// Applies a serialized registration ([`Claim`]). One that fails or needs probes is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, Corrupt> {
         let wanted: Claim =
             serde_json::from_slice(intent).map_err(|err| Corrupt(format!("no claim: {err}")))?;

@@ -1,5 +1,5 @@
-//! Clearing away what dead holders left behind in the directory: prepared leases, files that were moved out of
-//! one, half-written copies, intents. The standing lease, the queue's file and the last good copies are none of these.
+//! Removes the leftovers of dead lease holders: prepared leases, files moved out of a lease, partial copies and
+//! intents. The active lease, the queue's lock file and the last good copies are never removed.
 
 use jiff::Timestamp;
 
@@ -10,13 +10,13 @@ use super::intent::INTENT;
 use super::lease::{Context, GONE, PREPARED};
 use super::restore::NEW;
 
-/// So many things are looked at in one go: others wait for the lease.
+/// Maximum number of leftovers to examine in one pass, because other updaters are waiting for the lease.
 const MOST_CLEARED: usize = 100;
-/// Leases have one level.
+/// Maximum depth of recursive removal. A lease directory has only one level.
 const DEEPEST: usize = 4;
 
-/// Removes what is older than the limit, of what is `known` to lie there; under the lease, once an update is done. What fails
-/// holds up nothing else, and is left to the next.
+/// Removes old leftovers. Runs under the lease, after a commit. `known` is a recent directory listing, if there is one.
+/// A failed removal is left to the next pass.
 pub(super) fn sweep(cx: &Context<'_>, known: Option<Vec<String>>) {
     let names = known.unwrap_or_else(|| cx.door.list("").unwrap_or_default());
     let ours =
@@ -44,7 +44,8 @@ fn is_old(modified: Timestamp, cx: &Context<'_>) -> bool {
     age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.limits.stranded)
 }
 
-/// Doors say in many ways that they remove no directory as a file: what can be listed is one.
+/// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
+/// a successful listing identifies a directory.
 pub(super) fn clear_any(door: &dyn Door, path: &str) -> Result<(), DoorError> {
     match optional(door.remove(path)) {
         Err(err) if door.list(path).is_err() => Err(err),
@@ -54,7 +55,7 @@ pub(super) fn clear_any(door: &dyn Door, path: &str) -> Result<(), DoorError> {
 }
 
 fn clear_dir(door: &dyn Door, dir: &str) -> Result<(), DoorError> {
-    // What is deeper is not ours, and its directory stays.
+    // Deeper trees were not created by an updater and stay in place.
     let is_deep = dir.matches('/').count() >= DEEPEST;
     let names = if is_deep { None } else { optional(door.list(dir))? };
     for name in names.unwrap_or_default() {

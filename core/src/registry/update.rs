@@ -1,16 +1,15 @@
-//! The one algorithm by which every program changes a shared document, through whichever door:
+//! The algorithm that every program uses to change a shared document, on any backend:
 //!
-//! 1. stand in the queue, where the door has one, for a bounded time; who has to wait leaves word of its change, and may find
-//!    that the holder of the lease has done it (`intent.rs`);
-//! 2. take the lease;
-//! 3. read and parse, apply a pure function; where that changes nothing: done;
-//! 4. still the holder? Then stage the new text inside the lease, put it in place of the last good copy, then of
-//!    the document;
-//! 5. read back and compare; 6. release.
+//! 1. Wait in the backend's queue, if it has one, for a limited time. A waiting updater submits an intent.
+//! 2. Acquire the lease, unless its holder has applied the intent in the meantime.
+//! 3. Read and parse the document, and apply a pure function. Stop if nothing changes.
+//! 4. Verify the lease. Stage the new content in it, then replace the last good copy and then the document.
+//! 5. Read the document back and compare it.
+//! 6. Release the lease.
 //!
-//! Whoever finds that the lease was lost, or that another's text stands where its own should, starts over. An
-//! update that returns `Ok` is durable and was in the document; one that fails may have had its effect, so the
-//! function must be one that can be applied again.
+//! An updater starts over if it has lost the lease or reads back different content. If an update returns `Ok`, its
+//! change was in the document and is durable. A failed update may still have taken effect, so the function must be
+//! idempotent.
 
 use std::time::Duration;
 
@@ -29,76 +28,76 @@ use super::sweep::sweep;
 use super::waiter::{self, TakeError};
 use crate::reason::Reason;
 
-/// Which document, and what may be made of it.
+/// The document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpdateOptions {
     /// The document's files.
     pub files: Files,
-    /// Is a missing document made? Only where the directory is certainly the right one.
+    /// Whether to create a missing document. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
-    /// The change in writing, as the document's own [`with_intent`](Document::with_intent) reads it: others may carry it out
-    /// while this update waits. `None`: it is for this one alone.
+    /// The change in the serialized form that [`with_intent`](Document::with_intent) reads, so that the lease holder
+    /// can apply it while this update waits. If `None`, only this update applies the change.
     pub intent: Option<String>,
 }
 
-/// What an update did.
+/// The result of a successful update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The document was as it should be; nothing was written.
+    /// The document was already up to date.
     Unchanged,
     /// The document was written.
     Committed {
-        /// Told where the last good copy had to be put back first.
+        /// Set if the last good copy had to be restored first.
         restored: Option<Restored>,
     },
 }
 
-/// Why an update failed.
+/// Error returned by a failed update.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError<E: std::error::Error + 'static> {
-    /// The change itself refused.
+    /// The change function returned an error.
     #[error(transparent)]
     Change(E),
-    /// Another process kept the lease for longer than this one waits.
+    /// The update timed out waiting for the lease.
     #[error("the registry's lease was not had in {} s; {}", .waited.as_secs(), match .holder {
         Some(holder) => format!("it is held by {holder}"),
         None => "others took it again and again".to_owned(),
     })]
     LeaseHeld {
-        /// Who, as far as it is known.
+        /// The holder, if known.
         holder: Option<Box<Holder>>,
-        /// How long this update waits in all.
+        /// The update's timeout.
         waited: Duration,
     },
-    /// The lease was lost, or another's text found in place of this one's, again and again.
+    /// The update timed out, because it repeatedly lost the lease or read back another writer's content.
     #[error("{0} could not be written: the lease was lost each time before the commit was done")]
     Lost(String),
-    /// There is no document, and none may be made.
+    /// The document is missing and may not be created.
     #[error("{0}")]
     Missing(Absent),
-    /// The document is bad, and has not been so for long enough to put the last good copy back.
+    /// The document is corrupt, but has not been unchanged for long enough to restore the last good copy.
     #[error("{file} is corrupt")]
     Corrupt {
-        /// The file.
+        /// The file's full path or URL.
         file: String,
-        /// Where and how.
+        /// The location and nature of the corruption.
         source: Corrupt,
     },
-    /// The document is bad and there is no good copy of it.
+    /// The document is corrupt and has no valid copy.
     #[error("{file} is corrupt and no good copy of it exists")]
     NoCopy {
-        /// The file.
+        /// The file's full path or URL.
         file: String,
-        /// Where and how.
+        /// The location and nature of the corruption.
         source: Corrupt,
     },
-    /// A call failed.
+    /// A backend operation failed.
     #[error(transparent)]
     Door(#[from] DoorError),
 }
 
 impl<E: std::error::Error + 'static> UpdateError<E> {
-    /// The stable code; `None` for the change's own error, which has its own.
+    /// Returns the stable reason code, or `None` for an error of the change function, which has its own code.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         Some(match self {
@@ -113,12 +112,14 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
     }
 }
 
-/// Applies `change` to the document, which returns `None` where nothing is to be done. Blocks for at most about
-/// `limits.give_up`, and as long again plus `limits.stale` where the document is bad; `change` may be called more
-/// than once.
+/// Applies `change` to the document. `change` returns `None` if there is nothing to do, and may be called more than
+/// once.
+///
+/// Blocks for at most about `limits.give_up`. If the document is corrupt, it may block for that long again plus
+/// `limits.stale`.
 ///
 /// # Errors
-/// [`UpdateError`]; the change may or may not have been written then.
+/// Returns [`UpdateError`]. The change may or may not have been written.
 pub fn update<D: Document, E: std::error::Error + 'static>(
     door: &dyn Door,
     clock: &dyn Clock,
@@ -130,11 +131,11 @@ pub fn update<D: Document, E: std::error::Error + 'static>(
     update_knowing(door, clock, owner, limits, options, None, change)
 }
 
-/// The same, by somebody who keeps a copy of the document, `known`: what the document has lost comes back with the
-/// change, and where neither document nor last good copy is good, the known one takes their place.
+/// Updates the document for a caller that has a cached copy, `known`. Lost data is repaired from it along with the
+/// change. If neither the document nor the last good copy is valid, `known` replaces them.
 ///
 /// # Errors
-/// As [`update`].
+/// Fails like [`update`].
 pub fn update_knowing<D: Document, E: std::error::Error + 'static>(
     door: &dyn Door,
     clock: &dyn Clock,
@@ -165,9 +166,9 @@ pub fn update_knowing<D: Document, E: std::error::Error + 'static>(
 
 enum Attempt {
     Done(Outcome),
-    /// Start over.
+    /// The lease was lost or the document changed, so the update must start over.
     Lost,
-    /// Look again, until the document has been the same bad one for this long.
+    /// The document is corrupt. Retry once it changes or has been unchanged for this long.
     Bad(Corrupt, Duration),
 }
 
@@ -177,12 +178,12 @@ struct Update<'a, D, F> {
     known: Option<&'a D>,
     change: F,
     word: Word,
-    /// Has another done what this update wants?
+    /// Whether another updater has applied this update's intent.
     settled: bool,
-    /// What lay in the directory when it was last listed under the lease.
+    /// The last directory listing made under the lease.
     lying: Option<Vec<String>>,
     suspicion: Option<Suspicion>,
-    /// Was there ever a suspicion?
+    /// Whether this update has seen a corrupt document at any point.
     suspected: bool,
 }
 
@@ -212,7 +213,7 @@ where
         }
     }
 
-    /// The document as a person knows it.
+    /// Returns the document's full path or URL, for messages.
     fn file(&self) -> String {
         self.cx.door.shown(&self.options.files.file)
     }
@@ -237,22 +238,23 @@ where
         attempt
     }
 
-    /// Asked while this update waits: has another done what it wants? The first time it leaves word of that.
+    /// Returns whether another updater has applied this change. Called on each poll while waiting, and submits the
+    /// intent on the first call.
     fn is_settled(&mut self) -> bool {
         let cx = self.cx;
         match (&self.word, &self.options.intent) {
             (Word::Unsaid, Some(intent)) => {
                 self.word = match self.wanted() {
-                    // Nobody has written the first one yet: later, perhaps.
+                    // The document is missing or incomplete, so try again on a later poll.
                     None => return false,
                     Some(Ok(Some(_))) => Word::leave(&cx, &self.options.files, intent),
-                    // What is refused, or has to be asked about, is found out under the lease.
+                    // No intent is needed. Errors and required probes are handled under the lease.
                     Some(_) => Word::Spent,
                 };
             }
             (Word::Left(_), _) if self.word.is_taken_up(cx.door) => {
                 self.word = Word::Spent;
-                // It may have been seen before it was made durable.
+                // The change may be visible before it is durable, so sync it.
                 self.settled =
                     matches!(self.wanted(), Some(Ok(None))) && cx.door.sync(&self.options.files.file).is_ok();
             }
@@ -261,7 +263,8 @@ where
         self.settled
     }
 
-    /// What the change makes of the document as it stands; `None`: that is not whole.
+    /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
+    /// or needs repair.
     fn wanted(&mut self) -> Option<Result<Option<D>, E>> {
         let Ok(Found::Good(Snapshot { doc, .. })) = look_anew::<D>(self.cx.door, &self.options.files) else {
             return None;
@@ -270,7 +273,7 @@ where
         is_whole.then(|| (self.change)(&doc))
     }
 
-    /// Steps 3 to 5, under the lease.
+    /// Runs steps 3 to 5 under the lease.
     fn under(&mut self, lease: &Lease<'_>) -> Result<Attempt, UpdateError<E>> {
         let files = &self.options.files;
         let Bad { stands, tag, what } = match self.cx.read(|| look_anew::<D>(self.cx.door, files))? {
@@ -300,7 +303,7 @@ where
         };
         let Limits { stale, torn, give_up, .. } = *self.cx.limits;
         if !std::mem::replace(&mut self.suspected, true) {
-            // To look at bad bytes for long enough is no waiting for others: it gets its own time, once.
+            // Confirming corruption is not part of waiting for the lease, so extend the deadline once.
             self.cx.deadline = self.cx.clock.boottime() + stale + give_up;
         }
         let age = Suspicion::note(&mut self.suspicion, &stands, self.cx.clock.boottime());
@@ -316,15 +319,15 @@ where
         }
     }
 
-    /// Did a holder die between the two renames that replace a file on CIFS? Under the lease nobody is between them,
-    /// so that there is nothing to wait for.
+    /// Returns whether a holder died between the two renames that replace a file on CIFS. No live holder can be between
+    /// them while this process has the lease, so there is no need to wait.
     fn died_replacing(&self) -> Result<bool, DoorError> {
         let suffix = old_suffix(&self.options.files.file);
         let names = self.cx.read(|| optional(self.cx.door.list("")))?.unwrap_or_default();
         Ok(names.iter().any(|name| name.starts_with(OLD) && name.ends_with(&suffix)))
     }
 
-    /// Waits for a document that was bad to become another, or old enough.
+    /// Waits until the corrupt content changes or has been unchanged for `patience`.
     fn wait(&mut self, patience: Duration) -> Result<(), DoorError> {
         if let Some(suspicion) = &self.suspicion
             && !suspicion.lasts(&self.cx, &self.options.files, patience)?
@@ -334,7 +337,7 @@ where
         Ok(())
     }
 
-    /// The document with what it has lost, where a copy knows that still.
+    /// Repairs lost data from the last good copy and the cached copy. Returns `None` if nothing was lost.
     fn whole(&self, doc: &D) -> Result<Option<D>, DoorError> {
         let files = &self.options.files;
         let whole = self.cx.read(|| whole(self.cx.door, files, doc))?;
@@ -342,8 +345,8 @@ where
         Ok(known.or(whole))
     }
 
-    /// Applies what others left word of, and then the change, to what was `found`, or to the `whole` of it, which is then
-    /// written in any case.
+    /// Applies the pending intents and then the change to `found`, and commits the result. If there is a repaired
+    /// document (`whole`), it is used instead and is always written.
     fn apply(
         &mut self,
         lease: &Lease<'_>,
@@ -373,7 +376,7 @@ where
         })
     }
 
-    /// Sets the bad bytes aside and commits the last good copy, with the change if that does not refuse.
+    /// Quarantines the corrupt content and commits the last good copy, with the change applied unless it fails.
     fn restore(
         &mut self,
         lease: &Lease<'_>,

@@ -1,5 +1,5 @@
-//! Waiting for the lease: preparing one's own, moving it into place where none stands, telling a stale one from
-//! one that is held, and giving up.
+//! Acquires the lease: prepares a lease directory, renames it into place when the lease is free, breaks stale leases
+//! and enforces the timeout.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::lease::{
 };
 use crate::time::rfc3339;
 
-/// Why the lease was not had.
+/// Error returned when the lease cannot be acquired.
 #[derive(Debug)]
 pub(super) enum TakeError {
     Held(Option<Box<Holder>>),
@@ -23,8 +23,8 @@ impl From<DoorError> for TakeError {
     }
 }
 
-/// Waits for the lease and takes it; a stale one is taken away first. `None`: by then it was `settled`, which is asked at
-/// each look that finds another's.
+/// Waits for the lease and acquires it, breaking a stale one first. Calls `settled` on each poll that finds the lease
+/// held, and returns `None` once that is true.
 pub(super) fn take<'a>(
     cx: Context<'a>,
     settled: &mut dyn FnMut() -> bool,
@@ -39,7 +39,7 @@ pub(super) fn take<'a>(
                 break Err(TakeError::Held(waiter.seen.map(|seen| seen.holder().into())));
             }
             Err(err) if cx.late() || !err.passes() => break Err(err.into()),
-            // What a look that failed in passing would have shown is not known yet.
+            // After a transient error the state of the lease is unknown, so poll again.
             Ok(None) | Err(_) => backoff.wait(cx.clock),
         }
     };
@@ -53,9 +53,9 @@ pub(super) fn take<'a>(
 struct Prepared {
     nonce: String,
     record: Vec<u8>,
-    /// When it was made ready.
+    /// The time of preparation.
     at: Duration,
-    /// When it was last asked to be moved into place.
+    /// The time of the last rename request.
     asked: Duration,
 }
 
@@ -70,14 +70,15 @@ impl Prepared {
     }
 }
 
-/// Removes a prepared lease that is not wanted, wherever an answer that was lost may have put it.
+/// Removes a prepared lease that is no longer needed. It may have become the active lease if the response to a rename
+/// was lost.
 fn abandon(door: &dyn Door, prepared: Prepared) {
     discard(door, &prepared);
     let _ = release(door, &prepared.nonce);
     leave(prepared.nonce);
 }
 
-/// Removes a prepared lease that was never asked to be moved.
+/// Removes a prepared lease directory under its temporary name.
 fn discard(door: &dyn Door, prepared: &Prepared) {
     let dir = prepared.dir();
     for suffix in ["", ".json", ".good"] {
@@ -86,11 +87,11 @@ fn discard(door: &dyn Door, prepared: &Prepared) {
     let _ = door.rmdir(&dir);
 }
 
-/// A lease of somebody else, and since when this waiter has seen it.
+/// Another updater's lease, and the time at which this waiter first saw it.
 struct Seen {
     nonce: String,
     since: Duration,
-    /// `None` until its file could be read.
+    /// `None` until the nonce file has been read.
     holder: Option<Holder>,
 }
 
@@ -100,8 +101,8 @@ impl Seen {
     }
 }
 
-/// One waiter. It keeps its prepared lease from look to look, so that a move whose answer was lost is found
-/// whenever it takes effect.
+/// The state of one waiter. It keeps its prepared lease between polls, so that it recognizes a rename whose response
+/// was lost, whenever that rename takes effect.
 struct Waiter<'a> {
     cx: Context<'a>,
     prepared: Option<Prepared>,
@@ -109,7 +110,7 @@ struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    /// One look at the lease, and one try to take it if it is free.
+    /// Polls the lease once, and tries to acquire it if it is free or stale.
     fn look(&mut self) -> Result<Option<Lease<'a>>, DoorError> {
         let Some(files) = optional(self.cx.read(|| self.cx.door.list(LEASE)))? else {
             return self.try_move();
@@ -124,14 +125,16 @@ impl<'a> Waiter<'a> {
             let holder = self.seen.as_ref().and_then(|seen| seen.holder.as_ref()).map(Holder::to_string);
             tracing::warn!(holder, "taking a stale lease away");
         }
-        // Without a nonce nobody holds it, whatever else lies in it.
+        // Break the lease. One without a nonce file has no holder, whatever else it contains.
         take_away(self.cx.door, &files)?;
         self.try_move()
     }
 
-    /// Is the lease `nonce` left behind? This process itself left it, its process is gone, or it has not changed
-    /// for the stale limit on this waiter's own clock: other machines' clocks and the file's times prove nothing.
-    /// Its file may be unreadable all the while.
+    /// Returns whether the lease `nonce` is stale: this process abandoned it, its holder has exited, or it has been
+    /// unchanged for the stale timeout.
+    ///
+    /// The timeout uses this waiter's own clock, because other machines' clocks and file times are unreliable. It also
+    /// applies if the nonce file is unreadable.
     fn stale(&mut self, nonce: &str) -> bool {
         if was_left(nonce) {
             return true;
@@ -160,7 +163,7 @@ impl<'a> Waiter<'a> {
 
     fn try_move(&mut self) -> Result<Option<Lease<'a>>, DoorError> {
         let cx = self.cx;
-        // An old one is made anew, so that its `since` is about when it was taken.
+        // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
         if let Some(old) =
             self.prepared.take_if(|prepared| cx.clock.boottime() >= prepared.at + cx.limits.hold)
         {
@@ -175,17 +178,18 @@ impl<'a> Waiter<'a> {
         let Err(err) = moved else {
             return Ok(Some(prepared.into_lease(cx)));
         };
-        // Whatever the answer is but "done": only a look tells whether it is this process's.
+        // The rename may have succeeded despite the error, which only a listing can show.
         let kind = err.kind;
         let mine = cx.door.list(LEASE).is_ok_and(|files| files.contains(&prepared.nonce));
         if mine {
             return Ok(Some(prepared.into_lease(cx)));
         }
-        // What could be written a moment ago is no place where nothing can: on an SMB server somebody who reads in either
-        // directory holds up the move.
+        // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
+        // either directory blocks the rename.
         let is_held_up = kind == Kind::Denied && cx.clock.boottime() < prepared.at + cx.limits.hold / 2;
         match kind {
-            // Swept away, or taken and lost again unseen: the next try makes a new one.
+            // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
+            // one.
             Kind::NotFound => abandon(cx.door, prepared),
             _ => self.prepared = Some(prepared),
         }
@@ -216,7 +220,7 @@ impl<'a> Waiter<'a> {
         };
         if let Err(mut err) = fill() {
             discard(cx.door, &prepared);
-            // Nobody else has the nonce: what exists was made by a call that was sent twice.
+            // The nonce is unique, so an existing file means that a request was sent twice.
             if err.kind == Kind::Exists {
                 err.kind = Kind::Ambiguous;
             }

@@ -1,5 +1,5 @@
-//! Variables of the forest's engines, by name: values alone. Which of them a node's engine is given, its agent.yaml
-//! says, which no other node can write.
+//! Values of secret environment variables for the forest's engines. Each node's agent.yaml, which other nodes cannot
+//! write, selects the variables that its engine receives.
 
 use serde_json::{Map, Value};
 
@@ -10,20 +10,20 @@ use crate::variable;
 pub(super) const KEY: &str = "env";
 
 impl Secrets {
-    /// The value of a variable.
+    /// Returns the value of a variable.
     #[must_use]
     pub fn variable(&self, name: &str) -> Option<Secret> {
         self.text.get(KEY)?.get(name)?.as_str().map(Secret::from)
     }
 
-    /// The names of all variables.
+    /// Returns the valid names of all variables.
     pub fn variables(&self) -> impl Iterator<Item = &str> {
         let all = self.text.get(KEY).and_then(Value::as_object);
         all.into_iter().flatten().map(|(name, _)| name.as_str()).filter(|name| variable::is_name(name))
     }
 
-    /// With these variables, and without those whose value is `None`; itself `None` where nothing changes. A forest need
-    /// not be founded yet.
+    /// Sets these variables and removes those whose value is `None`. Returns `None` if nothing changes. This also works
+    /// before the forest is bootstrapped.
     #[must_use]
     pub fn with_variables(&self, changes: &[(String, Option<Secret>)]) -> Option<Self> {
         let mut text = self.text.clone();
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_there_before_the_founding_and_outlive_it() {
+    fn variables_can_be_set_before_bootstrap_and_survive_it() {
         let planned = Secrets::empty().with_variables(&[set("A", "s3cret"), set("B", "b")]).unwrap();
         assert_eq!(planned.record(), None);
         let founded = planned.found(&"n1".parse().unwrap(), "mark", Timestamp::UNIX_EPOCH).unwrap();
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_write_there_harms_nobody() {
+    fn malformed_variables_are_ignored_and_can_be_overwritten() {
         for text in [r#"{"env": 7}"#, r#"{"env": {"A": [1], "": "x", "b c": "y"}}"#] {
             let secrets = Secrets::parse(text.as_bytes()).unwrap();
             assert_eq!(secrets.variable("A"), None);

@@ -1,5 +1,6 @@
-//! What is recorded while a node goes for good: who, how far it is, and which witness of it is still counted. One
-//! node at a time, so that what one counts on is not taken away by another.
+//! The leave record: the node that is leaving permanently, its stage, and its witness while that is still a member.
+//!
+//! Only one node leaves at a time, so that a leaving node never depends on another that is also leaving.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -9,14 +10,14 @@ use crate::id::NodeId;
 use crate::registry::Corrupt;
 use crate::time::rfc3339;
 
-/// How far a node that leaves has come. It never goes back, but out of [`Stage::Moving`] altogether.
+/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`Stage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// It serves, and what it alone has is moved.
+    /// The node still serves while its data is evacuated.
     Moving,
-    /// Nothing is left on it that has to be kept: its engine ends, and is not started again.
+    /// The node has no data left to keep. Its engine stops and is not restarted.
     Stopping,
-    /// Its engine has ended, or is dead: another node takes it out of the group and of the registry.
+    /// The engine has stopped or the node is dead. Another node peer-removes it and removes it from the registry.
     Stopped,
 }
 
@@ -32,16 +33,17 @@ impl Stage {
     }
 }
 
-/// The node that goes for good.
+/// The record of a node that is leaving permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaving {
-    /// The node.
+    /// The node id.
     pub node: String,
-    /// Since when, RFC 3339.
+    /// The start of the leave, RFC 3339.
     pub since: String,
-    /// How far.
+    /// The current stage.
     pub stage: Stage,
-    /// The witness that it keeps still and another has the duty of by now; `None`: it keeps none, or has the duty.
+    /// The witness that the node still runs after the assignment has moved to another node. `None` if it runs no
+    /// witness or still has the assignment.
     pub witness: Option<Duty>,
 }
 
@@ -67,13 +69,14 @@ impl Leaving {
 }
 
 impl Secrets {
-    /// `node` begins to leave; `None` where a node leaves already.
+    /// Records that `node` starts to leave. Returns `None` if a node is already leaving.
     #[must_use]
     pub fn begin_leaving(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
         self.leaves_at(node, Stage::Moving, now)
     }
 
-    /// `node` is dead, and others are to take it out; `None` where that is recorded, or another node leaves.
+    /// Records that `node` is dead and must be removed by the others. Returns `None` if that is already recorded or
+    /// another node is leaving.
     #[must_use]
     pub fn forget(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
         match &self.record()?.leaving {
@@ -90,14 +93,15 @@ impl Secrets {
         self.with_leaving(Some(&Leaving { node, since, stage, witness: None }))
     }
 
-    /// `node`, which leaves, has come to `stage`; `None` where it does not leave, or has come so far before.
+    /// Advances the leaving `node` to `stage`. Returns `None` if it is not leaving or has already reached that stage.
     #[must_use]
     pub fn advance_leaving(&self, node: &NodeId, stage: Stage) -> Option<Self> {
         let leaving = self.leaving(node.as_str())?;
         (leaving.stage < stage).then(|| self.with_leaving(Some(&Leaving { stage, ..leaving })))?
     }
 
-    /// The witness `name` of the node that leaves is out of the group and ended; `None` where it is not that one's.
+    /// Records that the leaving node's witness `name` has been peer-removed and stopped. Returns `None` if that node
+    /// has no such witness.
     #[must_use]
     pub fn discharge_left_witness(&self, name: &str) -> Option<Self> {
         let leaving = self.record()?.leaving.clone()?;
@@ -105,15 +109,16 @@ impl Secrets {
         its.then(|| self.with_leaving(Some(&Leaving { witness: None, ..leaving })))?
     }
 
-    /// `node` stays after all; `None` where it does not leave, or its engine was told to end.
+    /// Cancels the leave of `node`. Returns `None` if it is not leaving, or if it has reached the stage at which its
+    /// engine stops.
     #[must_use]
     pub fn stay(&self, node: &NodeId) -> Option<Self> {
         let leaving = self.leaving(node.as_str())?;
         (leaving.stage == Stage::Moving).then(|| self.with_leaving(None))?
     }
 
-    /// `node` has left. `heir` is the founder from now on, where it was; a turn of its to join is over, and so is its
-    /// duty of the witness. `None` where it does not leave.
+    /// Records that `node` has left, and clears its join slot and witness assignment. If it was the founder, the given
+    /// successor becomes the founder. Returns `None` if `node` is not leaving.
     #[must_use]
     pub fn left(&self, node: &NodeId, heir: &NodeId) -> Option<Self> {
         self.leaving(node.as_str())?;
@@ -136,9 +141,11 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// `heir` runs a server under the name of the witness that the dead `node` kept, to bring back the quorum that went
-    /// with it; `None` where `node` does not leave or kept none. Never under the name of a node: as a peer of the streams
-    /// that were there, an empty server may come to lead them, and what the others have is gone (measured on 2.9, not ruled out on newer versions).
+    /// Assigns the witness of the dead `node` to a successor under the same server name, to restore the quorum. Returns
+    /// `None` if `node` is not leaving or ran no witness.
+    ///
+    /// A node's own name is never reused in this way. An empty server that is a peer of the existing streams may become
+    /// their leader, which destroys the data on the other replicas (measured on 2.9, not ruled out on newer versions).
     #[must_use]
     pub fn stand_in(&self, node: &NodeId, heir: &NodeId) -> Option<Self> {
         self.leaving(node.as_str())?;
@@ -181,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn one_leaves_at_a_time_and_only_forward() {
+    fn only_one_node_leaves_at_a_time_and_stages_only_advance() {
         let (one, two) = (node("n1"), node("n2"));
         let begun = founded().begin_leaving(&one, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(Secrets::parse(begun.render().as_bytes()), Ok(begun.clone()));
@@ -201,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_witness_of_the_one_who_leaves_passes_to_another_under_a_new_name() {
+    fn witness_of_a_leaving_node_is_reassigned_under_a_new_name() {
         let (one, two) = (node("n1"), node("n2"));
         assert_eq!(founded().take_witness(&two), None, "nobody leaves");
         let begun = founded().begin_leaving(&one, Timestamp::UNIX_EPOCH).unwrap();
@@ -216,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_has_the_name_of_the_dead_witness() {
+    fn replacement_witness_reuses_the_name_of_the_dead_witness() {
         let (one, two) = (node("n1"), node("n2"));
         assert_eq!(founded().stand_in(&one, &two), None, "nobody is dead");
         let dead = founded().forget(&one, Timestamp::UNIX_EPOCH).unwrap();
@@ -231,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_that_nobody_knows_is_corrupt() {
+    fn unknown_leave_stage_is_corrupt() {
         let text = founded().begin_leaving(&node("n1"), Timestamp::UNIX_EPOCH).unwrap().render();
         let text = text.replace("\"moving\"", "\"flying\"");
         assert!(Secrets::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));

@@ -1,13 +1,13 @@
-//! A forest that is planted with three nodes or more needs no witness: a second node, the founder's partner, has the
-//! other vote of the first election.
+//! Bootstrap without a witness. In a forest planted with three or more nodes, a second node, the bootstrap peer,
+//! provides the other vote in the first election.
 //!
 //! ```text
 //!   seeks a partner ── pair_with ──► the partner's turn ── end_turn ──► founded
 //!          └─────────── fall_back ─────────┴──► founder and witness, as in a small forest
 //! ```
 //!
-//! Each step is taken under the lease: there is one second vote at a time, and so one group. The partner's join slot is
-//! exclusive.
+//! Each transition happens under the lease, so there is only one second voter at a time and therefore only one meta
+//! group. The bootstrap peer's join slot is exclusive.
 
 use serde_json::{Map, Value};
 
@@ -23,13 +23,13 @@ pub(super) fn read(text: &Map<String, Value>) -> bool {
 }
 
 impl Record {
-    /// The node that makes the group with the founder, for as long as it is at that.
+    /// Returns the bootstrap peer while it is forming the meta group with the founder.
     #[must_use]
     pub fn partner(&self) -> Option<&str> {
         self.joining.first().filter(|_| self.is_pairing).map(|turn| turn.node.as_str())
     }
 
-    /// Has the founder neither a partner nor a witness yet?
+    /// Returns whether the founder has neither a bootstrap peer nor a witness yet.
     #[must_use]
     pub fn seeks_partner(&self) -> bool {
         self.is_pairing && self.joining.is_empty()
@@ -37,7 +37,7 @@ impl Record {
 }
 
 impl Secrets {
-    /// What [`Self::found`] gave, with a partner sought in place of the first witness.
+    /// Changes the result of [`Self::found`] to wait for a bootstrap peer instead of starting the first witness.
     #[must_use]
     pub fn seeking_partner(&self) -> Option<Self> {
         let mut text = self.text.clone();
@@ -47,7 +47,7 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// `node` is the founder's partner; `None` where none is sought any more, or it is the founder.
+    /// Makes `node` the bootstrap peer. Returns `None` if no peer is needed any more, or if `node` is the founder.
     #[must_use]
     pub fn pair_with(&self, node: &NodeId) -> Option<Self> {
         self.record().filter(|record| record.seeks_partner() && record.founder != node.as_str())?;
@@ -56,7 +56,8 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The `founder` takes a witness in place of this `partner`, or of none; `None` where it has another by now, or has founded.
+    /// Makes the `founder` use a witness instead of the bootstrap peer `partner`, or instead of waiting for one.
+    /// Returns `None` if the peer has changed or the bootstrap has finished.
     #[must_use]
     pub fn fall_back(&self, founder: &NodeId, partner: Option<&str>) -> Option<Self> {
         self.record().filter(|record| record.is_pairing && record.partner() == partner)?;
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_vote_is_given_once() {
+    fn only_one_bootstrap_peer_or_witness_gets_the_second_vote() {
         assert_eq!(seeking().pair_with(&node(1)), None);
         let paired = seeking().pair_with(&node(2)).unwrap();
         assert_eq!(paired.record().unwrap().partner(), Some("n2"));
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_partners_turn_ends_the_founding_for_good() {
+    fn releasing_the_bootstrap_peers_slot_ends_the_bootstrap_permanently() {
         let founded = seeking().pair_with(&node(2)).unwrap().end_turn(&node(2)).unwrap();
         assert_eq!(Secrets::parse(founded.render().as_bytes()).unwrap(), founded);
         assert_eq!(founded.pair_with(&node(2)), None);

@@ -1,5 +1,4 @@
-//! The rotation of a forest's credentials: what is recorded while they are replaced, stage by stage, and which of
-//! the old and the new ones hold at each. Pure.
+//! Credential rotation: the recorded stages, and the credentials that are active in each. The module is pure.
 //!
 //! ```text
 //!   (none) ──begin──► offered ──► accepted ──► done ──begin──► offered, of the next epoch
@@ -10,15 +9,17 @@
 //!   done       new                   new                    new
 //! ```
 //!
-//! A server takes routes by one password alone, so two stages that follow each other have to get on: whoever dials by
-//! both gets in at either, and whoever is a stage behind, with nothing but a kept copy, too. Hence the next stage is
-//! recorded only once every node has carried out the one before. `done` is the record without the old ones; that a
-//! rotation was begun stays in it until all nodes are through, so that nobody begins another before. The user of
-//! the system account is asked for by a node's own agent alone, so that both change at once, and a running server is
-//! told of one change in all.
+//! A server accepts routes with only one password, so consecutive stages must be compatible. A server that dials with
+//! both passwords can connect to a server at either stage, even if it is one stage behind and has only a cached record.
+//! The next stage is therefore recorded only after every node has completed the current one.
 //!
-//! A new certificate authority comes in by the same stages, where one is wanted: at `offered` servers that start take
-//! its certificates too, at `accepted` they show their own by it and take those of before still, at `done` no more.
+//! At `done` the record no longer has the old credentials. It stays marked as rotating until all nodes have finished,
+//! so that no other rotation can start. Only a node's own agent uses the system account, so both credentials can change
+//! together and a running server needs only one reload.
+//!
+//! A new CA, if requested, is introduced in the same stages. From `offered`, servers that start also trust it. At
+//! `accepted` they present certificates from the new CA and still trust the old one. At `done` they trust only the new
+//! one.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -29,23 +30,23 @@ use crate::authority::Authority;
 use crate::registry::Corrupt;
 use crate::time::rfc3339;
 
-/// How far a rotation has come. It never goes back.
+/// The stage of a rotation. Stages only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// New credentials are there, beside the old ones.
+    /// New credentials exist alongside the old ones.
     Offered,
-    /// Routes are taken by the new password alone, and the system account has the new user alone.
+    /// Servers accept routes only with the new password, and the system account has only the new credentials.
     Accepted,
-    /// The old credentials are gone from the record.
+    /// The old credentials have been removed from the record.
     Done,
 }
 
 impl Stage {
-    /// All of them, in order.
+    /// All stages, in order.
     pub const ALL: [Self; 3] = [Self::Offered, Self::Accepted, Self::Done];
 
-    /// The word for JSON and people.
+    /// Returns the name used in JSON and messages.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -55,64 +56,64 @@ impl Stage {
         }
     }
 
-    /// The one after it.
+    /// Returns the next stage, or `None` after the last one.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         Self::ALL.into_iter().find(|stage| *stage > self)
     }
 }
 
-/// Which rotation, and how far. Forests that were never rotated are done with epoch 0.
+/// A rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Progress {
-    /// Counts the rotations of the forest.
+    /// The rotation's sequence number in the forest.
     pub epoch: u64,
-    /// How far it is.
+    /// The stage reached.
     pub stage: Stage,
 }
 
 impl Progress {
-    /// No rotation was ever begun.
+    /// The progress of a forest that was never rotated.
     pub const NONE: Self = Self { epoch: 0, stage: Stage::Done };
 }
 
-/// A rotation that is under way.
+/// A rotation in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotation {
-    /// How far it is; never done.
+    /// The epoch and stage. The stage is never `done`.
     pub progress: Progress,
-    /// How servers will know each other.
+    /// The new route credentials.
     pub route: Credentials,
-    /// Who will be the user of the system account.
+    /// The new credentials of the system account.
     pub sys: Credentials,
-    /// Who will make the servers' certificates; `None`: it stays as it is.
+    /// The new CA, or `None` if the CA does not change.
     pub authority: Option<Authority>,
 }
 
-/// The credentials that hold now.
+/// The currently active credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InForce<'a> {
-    /// By what a server takes routes, and dials them.
+    /// The credentials with which a server accepts and dials routes.
     pub accept: &'a Credentials,
-    /// By what it dials them, too.
+    /// Additional credentials with which it dials routes during a rotation.
     pub beside: Option<&'a Credentials>,
     /// The user of the system account.
     pub sys: &'a Credentials,
 }
 
-/// Whose certificates servers show and take.
+/// The CAs that servers currently use and trust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trust<'a> {
-    /// Who makes this node's.
+    /// The CA that issues this node's certificate.
     pub issuer: &'a Authority,
-    /// Who will.
+    /// The new CA, trusted before it starts to issue certificates.
     pub next: Option<&'a Authority>,
-    /// Who did, and others' may be of still.
+    /// The previous CA, trusted because other nodes may still present its certificates.
     pub before: Option<&'a Authority>,
 }
 
 impl Trust<'_> {
-    /// The certificates of all of them, one after the other.
+    /// Returns the concatenated PEM certificates of all trusted CAs.
     #[must_use]
     pub fn certificates(&self) -> String {
         let all = [Some(self.issuer), self.next, self.before].into_iter().flatten();
@@ -121,7 +122,7 @@ impl Trust<'_> {
 }
 
 impl Record {
-    /// Whose certificates hold now; `None`: routes are in clear.
+    /// Returns the active CAs, or `None` if routes are unencrypted.
     #[must_use]
     pub fn trust(&self) -> Option<Trust<'_>> {
         let new = self.rotation.as_ref().and_then(|rotation| rotation.authority.as_ref());
@@ -132,7 +133,7 @@ impl Record {
         }
     }
 
-    /// How far the last rotation is.
+    /// Returns the progress of the latest rotation.
     #[must_use]
     pub fn progress(&self) -> Progress {
         match &self.rotation {
@@ -141,7 +142,7 @@ impl Record {
         }
     }
 
-    /// The credentials that hold now.
+    /// Returns the currently active credentials.
     #[must_use]
     pub fn in_force(&self) -> InForce<'_> {
         let old = InForce { accept: &self.route, beside: None, sys: &self.sys };
@@ -156,8 +157,8 @@ impl Record {
 }
 
 impl Secrets {
-    /// A rotation begins, of the authority too where there is to be a new one; `None` where one is under way, a node
-    /// leaves or joins, or there is no forest.
+    /// Starts a rotation, which also replaces the CA if `authority` is given. Returns `None` if a rotation is in
+    /// progress, a node is leaving or joining, or the forest is not bootstrapped.
     #[must_use]
     pub fn begin_rotation(&self, authority: Option<&Authority>, now: Timestamp) -> Option<Self> {
         let record = self.record()?;
@@ -181,7 +182,8 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// The rotation that has come to `from`, with all nodes, goes on, or is over; `None` where it is elsewhere by now.
+    /// Advances or finishes the rotation after all nodes have completed `from`. Returns `None` if the record is no
+    /// longer at `from`.
     #[must_use]
     pub fn advance_rotation(&self, from: Progress) -> Option<Self> {
         let record = self.record().filter(|record| record.is_rotating && record.progress() == from)?;
@@ -208,7 +210,7 @@ impl Secrets {
     }
 }
 
-/// Other keys of the credentials stay.
+/// Replaces the user and password at `key`, and preserves any other keys there.
 fn replace(text: &mut Map<String, Value>, key: &str, credentials: &Credentials) {
     match (text.get_mut(key).and_then(Value::as_object_mut), credentials.json()) {
         (Some(old), Value::Object(new)) => old.extend(new),

@@ -15,7 +15,7 @@ fn json(secrets: &Secrets) -> Value {
 }
 
 #[test]
-fn a_founding_happens_once_and_reads_back() {
+fn bootstrap_is_recorded_once_and_round_trips() {
     let secrets = founded();
     let record = secrets.record().unwrap();
     assert_eq!((record.founder.as_str(), record.founding.as_str()), ("n1", "mark"));
@@ -28,14 +28,14 @@ fn a_founding_happens_once_and_reads_back() {
 }
 
 #[test]
-fn an_empty_or_nulled_file_is_not_founded() {
+fn document_without_a_founder_is_not_bootstrapped() {
     for text in ["{}", r#"{"founder":null,"note":1}"#] {
         assert_eq!(Secrets::parse(text.as_bytes()).unwrap().record(), None);
     }
 }
 
 #[test]
-fn a_witness_never_has_a_name_twice() {
+fn witness_names_are_never_reused() {
     let first = founded();
     assert_eq!(first.take_witness(&node("n2")), None, "somebody has it");
     assert_eq!(first.discharge_witness("w-n1-2"), None, "another's name");
@@ -49,7 +49,7 @@ fn a_witness_never_has_a_name_twice() {
 }
 
 #[test]
-fn an_authority_that_is_missing_comes_back_and_nothing_else_changes() {
+fn repair_restores_a_missing_ca_and_changes_nothing_else() {
     let authority = Authority::generate(&"grove".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let copy = founded().certified_by(&authority).unwrap();
     let mut text = json(&copy);
@@ -64,7 +64,7 @@ fn an_authority_that_is_missing_comes_back_and_nothing_else_changes() {
 }
 
 #[test]
-fn no_password_is_shown() {
+fn debug_and_errors_hide_passwords() {
     let secrets = founded();
     let record = secrets.record().unwrap();
     let shown = format!("{secrets:?} {record:?}");
@@ -81,7 +81,7 @@ fn no_password_is_shown() {
 }
 
 #[test]
-fn a_half_founded_file_is_corrupt() {
+fn record_with_a_missing_required_key_is_corrupt() {
     for key in ["founding", "route", "sys"] {
         let mut text = json(&founded());
         text.as_object_mut().unwrap().remove(key);
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Secrets::parse(&bytes);
     }
 }

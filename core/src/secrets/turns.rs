@@ -1,7 +1,9 @@
-//! Whose turn it is: to join the group on an empty store, or to have its server replaced for its store's sake.
+//! Join slots. A node needs a slot to join the meta group with an empty store, or to replace its server because of its
+//! store.
 //!
-//! Servers on empty stores make a group of their own where they are more than half of the voters that one of them
-//! expects. So one joins at a time, or several that expect so many that they can never be enough.
+//! Servers with empty stores form a separate meta group if they are more than half of the voters that one of them
+//! expects. Nodes therefore join one at a time, unless they all expect so many voters that they cannot form a majority
+//! together.
 
 use serde_json::{Map, Value, json};
 
@@ -12,17 +14,17 @@ use crate::registry::Corrupt;
 /// The key of the join slots: a list of `{"node", "expects"}`, oldest first.
 const KEY: &str = "joining";
 
-/// A node whose turn it is.
+/// A join slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Turn {
-    /// The node.
+    /// The node that holds the slot.
     pub node: String,
-    /// How many voters its server expects, which is on an empty store; `None`: nobody may go beside it.
+    /// The number of voters that the node's empty server expects, or `None` if the slot is exclusive.
     pub expects: Option<usize>,
 }
 
-/// May one that expects so many voters, `None`: one that is to be alone, be at it beside `others`? Together they must
-/// never be able to make a group.
+/// Returns whether a node that expects this many voters may join concurrently with `others`. Together they must never
+/// be able to form a meta group. `None` requests an exclusive slot.
 #[must_use]
 pub fn may_join(expects: Option<usize>, others: &[Turn]) -> bool {
     let all = others.len() + 1;
@@ -44,7 +46,8 @@ pub(super) fn read(text: &Map<String, Value>) -> Result<Vec<Turn>, Corrupt> {
     slots.iter().map(read_slot).collect()
 }
 
-/// Replaces what `text` says of turns. Whoever has one after that is not the founder's partner.
+/// Replaces the join slots in `text`. Also ends the paired bootstrap, so no later slot holder counts as the bootstrap
+/// peer.
 pub(super) fn write(text: &mut Map<String, Value>, turns: &[Turn]) {
     text.shift_remove(pairing::KEY);
     let slots = turns.iter().map(|turn| json!({"node": turn.node, "expects": turn.expects}));
@@ -52,8 +55,10 @@ pub(super) fn write(text: &mut Map<String, Value>, turns: &[Turn]) {
 }
 
 impl Secrets {
-    /// It is `node`'s turn too, whose server expects so many voters, or is to be alone; those in `stale` lose theirs.
-    /// `None` where it is its turn already, or not yet, for others are at it.
+    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expects` is the expected number of voters,
+    /// or `None` for an exclusive slot.
+    ///
+    /// Returns `None` if the node already has a slot or must wait for other joining nodes.
     #[must_use]
     pub fn take_turn(&self, node: &NodeId, expects: Option<usize>, stale: &[String]) -> Option<Self> {
         let mut turns = self.record.as_ref()?.joining.clone();
@@ -67,7 +72,7 @@ impl Secrets {
         })
     }
 
-    /// `node` has joined; `None` where it was not its turn.
+    /// Releases the join slot of `node`. Returns `None` if it has none.
     #[must_use]
     pub fn end_turn(&self, node: &NodeId) -> Option<Self> {
         let mut turns = self.record.as_ref()?.joining.clone();
@@ -106,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_to_be_alone_is() {
+    fn exclusive_join_slot_blocks_other_nodes_until_revoked() {
         let (n2, n3) = (node("n2"), node("n3"));
         let first = founded().take_turn(&n2, None, &[]).unwrap();
         assert_eq!(Secrets::parse(first.render().as_bytes()), Ok(first.clone()));
@@ -119,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn several_join_at_once_where_they_expect_twice_as_many() {
+    fn nodes_join_concurrently_if_each_expects_twice_their_number_of_voters() {
         let first = founded().take_turn(&node("n3"), Some(6), &[]).unwrap();
         let second = first.take_turn(&node("n2"), Some(8), &[]).unwrap();
         assert_eq!(second.take_turn(&node("n4"), Some(5), &[]), None);

@@ -1,5 +1,5 @@
-//! Who may connect to the forest from outside, and from where: users, each known by the public half of an nkey. The other
-//! half, the seed, is the user's own and stands nowhere here.
+//! External clients: the users that may connect, and the networks that they may connect from. A user is identified by a
+//! public nkey. The seed stays with the user and is never stored here.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,11 +10,11 @@ use super::Secrets;
 use crate::program::Sha256;
 
 const KEY: &str = "clients";
-/// What begins the public half of a user's nkey.
+/// The first character of a user's public nkey.
 const NKEY: char = 'U';
-/// No name is longer: it is a part of file names.
+/// Maximum length of a user name, which becomes part of file names.
 const LONGEST_NAME: usize = 64;
-/// No subject is longer, in bytes.
+/// Maximum length of a subject, in bytes.
 const LONGEST_SUBJECT: usize = 256;
 /// Default inbox prefix of the NATS client libraries.
 const DEFAULT_INBOX: &str = "_INBOX";
@@ -23,22 +23,22 @@ const DEFAULT_INBOX: &str = "_INBOX";
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UserName(String);
 
-/// What a client publishes to, or listens to: words between dots, `*` for any word, `>` for any that follow.
+/// A NATS subject: dot-separated tokens, where `*` matches one token and a final `>` matches the rest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject(String);
 
 /// Prefix of the subjects on which a client receives replies, such as `_INBOX` or `_INBOX_shop`.
 ///
-/// Its first token is `_INBOX` or starts with `_INBOX_`, and it has no wildcards. It therefore never covers `$JS.API`,
-/// `$SYS` or an application's subjects.
+/// The first token is `_INBOX` or starts with `_INBOX_`, and the prefix has no wildcards. It therefore never covers
+/// `$JS.API`, `$SYS` or an application's subjects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboxPrefix(String);
 
-/// The public half of a user's nkey.
+/// A user's public nkey.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey(String);
 
-/// A text that is none of these.
+/// Error returned for an invalid user name, subject, inbox prefix or public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(&'static str);
@@ -104,7 +104,7 @@ impl InboxPrefix {
 impl FromStr for PublicKey {
     type Err = Malformed;
 
-    /// A server refuses its whole configuration for one that is none.
+    /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
     fn from_str(text: &str) -> Result<Self, Malformed> {
         let fits = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
         fits.then(|| Self(text.to_owned())).ok_or(Malformed("no public nkey of a user"))
@@ -114,7 +114,7 @@ impl FromStr for PublicKey {
 macro_rules! text {
     ($($name:ident)*) => {$(
         impl $name {
-            /// As it is written.
+            /// Returns the value as a string slice.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -197,14 +197,14 @@ fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
     list.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect()
 }
 
-/// A client from outside.
+/// An external client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
+    /// The user name.
     pub name: UserName,
-    /// By what it is known.
+    /// The public nkey that identifies the user.
     pub key: PublicKey,
-    /// What it may do.
+    /// The user's permissions.
     pub permissions: Permissions,
 }
 
@@ -220,19 +220,19 @@ impl User {
     }
 }
 
-/// All clients from outside.
+/// The settings for all external clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clients {
-    /// In the order of their names.
+    /// The users, sorted by name.
     pub users: Vec<User>,
-    /// Networks that they may come from; `None`: from everywhere.
+    /// The allowed source networks, or `None` to allow any source.
     pub from: Option<Vec<String>>,
-    /// What stands there and makes no sense, by name.
+    /// The names of stored entries that are invalid.
     pub unreadable: Vec<String>,
 }
 
 impl Clients {
-    /// What tells these users from any others.
+    /// Returns a short digest of the users, including their keys and permissions.
     #[must_use]
     pub fn digest(&self) -> String {
         Sha256::of(users_json(&self.users).to_string()).prefix(8)
@@ -240,7 +240,8 @@ impl Clients {
 }
 
 impl Secrets {
-    /// Who is let in. Whoever reaches the share can write this: what is malformed lets nobody in.
+    /// Returns the external clients. Any client of the share can write this data, so a malformed entry grants no
+    /// access.
     #[must_use]
     pub fn clients(&self) -> Clients {
         let part = |key: &str| self.text.get(KEY).and_then(|clients| clients.get(key));
@@ -248,7 +249,7 @@ impl Secrets {
         match part("users") {
             Some(Value::Object(all)) => {
                 for entry in all {
-                    // By one key a server knows one user.
+                    // A server identifies a user by its key, so a duplicate key is invalid.
                     match read(entry).filter(|user| users.iter().all(|known| known.key != user.key)) {
                         Some(user) => users.push(user),
                         None => unreadable.push(entry.0.clone()),
@@ -274,7 +275,7 @@ impl Secrets {
         self.text.get(KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
     }
 
-    /// With this user, in place of any of the same name; itself `None` where nothing changes.
+    /// Adds the user, replacing any user with the same name. Returns `None` if nothing changes.
     #[must_use]
     pub fn with_user(&self, user: &User) -> Option<Self> {
         self.changed(|clients| {
@@ -283,7 +284,7 @@ impl Secrets {
         })
     }
 
-    /// Without the user `name`, whether or not its entry makes sense; `None` where there is none.
+    /// Removes the user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
     #[must_use]
     pub fn without_user(&self, name: &str) -> Option<Self> {
         self.changed(|clients| {
@@ -293,7 +294,8 @@ impl Secrets {
         })
     }
 
-    /// All may come from these networks alone, or from everywhere.
+    /// Restricts all clients to these source networks, or lifts the restriction for `None`. Returns `None` if nothing
+    /// changes.
     #[must_use]
     pub fn with_clients_from(&self, networks: Option<&[String]>) -> Option<Self> {
         self.changed(|clients| match networks {
@@ -312,7 +314,7 @@ impl Secrets {
     }
 }
 
-/// The object that stands there; what is none makes way for one.
+/// Returns `value` as an object, replacing any other value with an empty object.
 fn object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
@@ -363,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn users_come_and_go_and_nothing_else_changes() {
+    fn adding_and_removing_users_leaves_the_rest_of_the_record_unchanged() {
         let before = founded();
         let shop = User { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
         let app = user("app", &[]);
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_kept_beside_them() {
+    fn source_networks_can_be_set_and_cleared() {
         let nets = ["10.0.0.0/8".to_owned()];
         let with = founded().with_clients_from(Some(&nets)).unwrap();
         assert_eq!(with.clients().from.as_deref(), Some(&nets[..]));
@@ -388,7 +390,7 @@ mod tests {
         assert_eq!(founded().with_clients_from(None), None);
     }
 
-    /// The same without any clients.
+    /// Returns the document without its `clients` key.
     fn founded_like(secrets: &Secrets) -> Secrets {
         let mut text = secrets.text.clone();
         text.shift_remove(KEY);
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_lets_nobody_in() {
+    fn malformed_entries_grant_no_access() {
         let users = |users: Value| {
             let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
             Secrets::parse(text.as_bytes()).unwrap().clients()
@@ -464,7 +466,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_subject_is_one_word_of_a_line(text in "\\PC{0,20}") {
+        fn valid_subject_has_no_whitespace_and_no_leading_or_trailing_dot(text in "\\PC{0,20}") {
             if let Ok(subject) = text.parse::<Subject>() {
                 prop_assert_eq!(subject.as_str().split_whitespace().count(), 1);
                 prop_assert!(!subject.as_str().starts_with('.') && !subject.as_str().ends_with('.'));

@@ -1,29 +1,31 @@
-//! What is wrong with the file, in one line that a person can act on.
+//! Configuration errors, each formatted as one actionable line.
 //!
-//! A message speaks of the value at its own place and of nothing else: no neighbouring line, which may hold a
-//! secret, ever enters one. That is why nothing here is built from the file's text as such.
+//! A message mentions only the value at its own position. It never includes neighbouring lines, which may contain
+//! secrets, so no message is built from the raw file content.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::reason::Reason;
 
-/// A place in the file, both counted from 1; the column in characters.
+/// A position in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Line.
+    /// The line, starting at 1.
     pub line: u64,
-    /// Column.
+    /// The column in characters, starting at 1.
     pub column: u64,
 }
 
 impl Place {
-    /// Where a problem of the file as a whole is shown.
+    /// The position reported for a problem with the file as a whole.
     pub const START: Self = Self { line: 1, column: 1 };
 }
 
-/// Why there are no settings: `PATH:LINE:COLUMN: KEY: what is wrong; what to do`. Programs end with exit
-/// code 78 on it. It has no source: what the operating system said is part of the sentence.
+/// Error returned for an unreadable or invalid configuration file, formatted as `PATH:LINE:COLUMN: KEY: problem;
+/// remedy`. The programs exit with code 78 on it.
+///
+/// It has no source, because the message already includes any operating system error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{}", .path.display(), .kind)]
 pub struct ConfigError {
@@ -37,32 +39,32 @@ enum Kind {
     Invalid(Problem),
 }
 
-/// Something wrong at a place, before anybody has said in which file.
+/// A problem at a position in a file, without the file's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Where.
+    /// The position of the problem.
     pub at: Place,
-    /// Dotted from the top, `share.source`; empty where no key is to blame.
+    /// The full dotted key, such as `share.source`, or empty if no key is responsible.
     pub key: String,
-    /// A lowercase fragment.
+    /// The description, as a lowercase sentence fragment.
     pub what: String,
-    /// What to do; empty where `what` already says it.
+    /// The suggested fix, or empty if `what` already includes it.
     pub remedy: String,
 }
 
 impl ConfigError {
-    /// The file cannot be read as text.
+    /// Creates the error for a file that cannot be read.
     pub fn unreadable(path: &Path, what: impl Into<String>, remedy: &'static str) -> Self {
         let what = what.into();
         Self { path: path.to_owned(), kind: Kind::Unreadable { what, remedy } }
     }
 
-    /// Its content is not right.
+    /// Creates the error for a file with invalid content.
     pub fn invalid(path: &Path, problem: Problem) -> Self {
         Self { path: path.to_owned(), kind: Kind::Invalid(problem) }
     }
 
-    /// The stable code.
+    /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self.kind {
@@ -71,13 +73,13 @@ impl ConfigError {
         }
     }
 
-    /// The file.
+    /// Returns the path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where in the file; `None` if it could not be read at all.
+    /// Returns the position of the problem, or `None` if the file could not be read.
     #[must_use]
     pub fn place(&self) -> Option<Place> {
         match &self.kind {
@@ -86,7 +88,7 @@ impl ConfigError {
         }
     }
 
-    /// The key to blame, dotted from the top, if there is one.
+    /// Returns the full dotted key that is responsible, if there is one.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match &self.kind {
@@ -97,7 +99,7 @@ impl ConfigError {
 }
 
 impl Problem {
-    /// A problem with no key to blame.
+    /// Creates a problem that belongs to no key.
     pub(crate) fn of_the_file(at: Place, what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { at, key: String::new(), what: what.into(), remedy: remedy.into() }
     }

@@ -1,7 +1,8 @@
-//! Settings files in YAML, read so that every refusal names key, line and column and shows no other line.
+//! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text becomes a tree as it stands ([`raw`]); a [`Table`] knows which keys there may be; the programs turn
-//! its fields into settings of their own. What is wrong is a [`Problem`], with the file's name a [`ConfigError`].
+//! The text is parsed into an unvalidated tree ([`raw`]). A [`Table`] checks its keys, and each program converts the
+//! fields to its own configuration types. Invalid input yields a [`Problem`], which becomes a [`ConfigError`] once the
+//! file's path is added.
 
 mod error;
 pub mod raw;
@@ -17,22 +18,22 @@ pub use error::{ConfigError, Place, Problem};
 pub use serde_saphyr::SerializeError as WriteError;
 pub use table::{Field, Table, Vocabulary};
 
-/// No such file is larger; what is, is some other file. In bytes.
+/// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE: u64 = 1 << 20;
 
-/// The text of the file at `path`.
+/// Reads the file at `path`.
 ///
 /// # Errors
-/// [`ConfigError`] where it cannot be read, is too large to be meant, or is not UTF-8.
+/// Returns [`ConfigError`] if the file cannot be read, is larger than 1 MiB, or is not UTF-8.
 pub fn load(path: &Path) -> Result<String, ConfigError> {
     load_if(path, |_| Ok(()))
 }
 
-/// The same, unless `look` objects to the file: what is wrong with it, and what to do. It is shown the file that is read,
-/// whatever comes to the path meanwhile.
+/// Reads the file at `path` if `look` accepts its metadata. `look` rejects the file by returning a problem and a
+/// remedy. The metadata comes from the open file, so replacing the path cannot bypass the check.
 ///
 /// # Errors
-/// As [`load`], and where `look` objects.
+/// Fails like [`load`], and if `look` rejects the file.
 pub fn load_if(
     path: &Path,
     look: impl FnOnce(&Metadata) -> Result<(), (String, &'static str)>,
@@ -50,10 +51,11 @@ pub fn load_if(
     })
 }
 
-/// `value` as such a file. Texts are in the plainest style that keeps them and never folded: no setting goes over two lines.
+/// Serializes `value` as YAML. Strings use the plainest style that preserves them and are never folded, so that every
+/// setting stays on one line.
 ///
 /// # Errors
-/// [`WriteError`]: a value has no form in YAML.
+/// Returns [`WriteError`] if a value cannot be represented in YAML.
 pub fn write(value: &impl Serialize) -> Result<String, WriteError> {
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX, min_fold_chars: usize::MAX };
     serde_saphyr::to_string_with_options(value, options)
@@ -75,7 +77,7 @@ fn unreadable(path: &Path, err: &io::Error) -> ConfigError {
     ConfigError::unreadable(path, format!("cannot be read: {err}"), remedy)
 }
 
-/// The place right behind `valid`, the part of the file that is UTF-8.
+/// Returns the problem at the position just after `valid`, the prefix of the file that is valid UTF-8.
 fn not_utf8(valid: &[u8]) -> Problem {
     let text = String::from_utf8_lossy(valid);
     let line = text.rsplit('\n').next().unwrap_or_default();
@@ -87,9 +89,9 @@ fn not_utf8(valid: &[u8]) -> Problem {
 mod tests {
     use super::*;
 
-    /// Tests may run as root, whom no file refuses: the kernel's answer is made up.
+    /// The error is constructed directly, because the tests may run as root, which can read every file.
     #[test]
-    fn no_permission_asks_for_sudo() {
+    fn permission_error_suggests_sudo() {
         let err = unreadable(Path::new("/etc/morpheus/agent.yaml"), &io::ErrorKind::PermissionDenied.into());
         let text = "/etc/morpheus/agent.yaml: cannot be read: permission denied; run with sudo";
         assert_eq!(err.to_string(), text);

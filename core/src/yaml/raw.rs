@@ -1,8 +1,8 @@
-//! The YAML as it stands: a tree of texts, each with its place, that nobody has judged yet.
+//! Parses YAML into an unvalidated tree of strings with their positions.
 //!
-//! Scalars keep their spelling, so that `forest_id: 007` is the id `007` and not the number seven. A scalar over
-//! several lines is not kept at all: whatever a message may quote comes from one line. Anchors and aliases are
-//! refused for the same reason: they would bring the text of one line to another.
+//! Scalars keep their spelling, so `forest_id: 007` is the id `007` and not the number seven. Multi-line scalars are
+//! discarded, so that anything an error quotes comes from one line. Anchors and aliases are rejected for the same
+//! reason: they would copy text from one line to another.
 
 use std::fmt;
 
@@ -13,51 +13,52 @@ use serde_saphyr::{Error, Location, Spanned};
 
 use super::error::{Place, Problem};
 
-/// The longest scalar there is any use for: a path's limit, in bytes.
+/// Maximum length of a scalar in bytes, equal to the limit for a path.
 const MAX_TEXT: usize = 4096;
 
-/// Values, lists and mappings of a file, all in all: ours have some dozen, and each takes a hundred times its text.
+/// Maximum number of values, lists and mappings in a file. Real files have a few dozen, and each takes a hundred times
+/// as much memory as its text.
 const MOST_NODES: usize = 10_000;
-/// How deep they lie in each other; ours do in four levels. The parser calls itself at each, and the stack ends.
+/// Maximum nesting depth. Real files have four levels. The parser is recursive and could otherwise overflow the stack.
 const DEEPEST: usize = 16;
 
-/// A value and its place.
+/// A value and its position.
 #[derive(Debug)]
 pub struct Node {
-    /// Where it begins.
+    /// The position at which the value starts.
     pub at: Place,
-    /// What it is.
+    /// The value's type and content.
     pub kind: Kind,
 }
 
-/// What a value is made of.
+/// The type and content of a value.
 #[derive(Debug)]
 pub enum Kind {
-    /// Nothing, `~` or `null`.
+    /// An empty value, `~` or `null`.
     Empty,
-    /// A scalar as it is written, quotes resolved.
+    /// A scalar as written, with quoting resolved.
     Text(String),
-    /// A scalar over several lines, with control characters, or too long; its text is not kept.
+    /// A scalar that spans several lines, contains control characters or is too long. Its text is discarded.
     Unplain,
     /// A list.
     List(Vec<Node>),
-    /// A mapping, in the file's order, each key once.
+    /// A mapping with unique keys, in file order.
     Map(Vec<(Key, Node)>),
 }
 
-/// A mapping's key and its place.
+/// A mapping key and its position.
 #[derive(Debug)]
 pub struct Key {
-    /// Where it begins.
+    /// The position at which the key starts.
     pub at: Place,
-    /// What it is called.
+    /// The key's text.
     pub name: String,
 }
 
-/// Reads one YAML document.
+/// Parses one YAML document.
 ///
 /// # Errors
-/// [`Problem`] where the text is not YAML, or YAML that is not read here.
+/// Returns [`Problem`] if the text is not YAML or uses an unsupported feature.
 pub fn read(text: &str) -> Result<Node, Problem> {
     serde_saphyr::from_str_with_options::<Spanned<Yaml>>(text, options())
         .map(|yaml| Node::new(yaml, text))
@@ -107,7 +108,7 @@ impl Key {
     }
 }
 
-/// A scalar as the file has it, quotes included, if it stands on one line.
+/// Returns a scalar's source text, including quotes, if it is on one line.
 fn written<'a>(at: &Location, source: &'a str) -> Option<&'a str> {
     let (start, len) = (at.span().byte_offset()?, at.span().byte_len()?);
     let start = usize::try_from(start).ok()?;
@@ -126,7 +127,7 @@ fn place(location: Location) -> Place {
     Place { line: location.line().max(1), column: location.column().max(1) }
 }
 
-/// The parser's errors in our words. Its own texts are used only where they are fixed ones.
+/// Converts a parser error. The parser's own message is used only if it is fixed text that cannot quote the file.
 fn problem(err: &Error, source: &str) -> Problem {
     let at = err.location().map_or(Place::START, place);
     let (what, remedy) = match err {
@@ -160,13 +161,14 @@ fn line(source: &str, at: Place) -> &str {
     source.lines().nth(before).unwrap_or_default()
 }
 
-/// May this key be shown? Nothing but a plain word is: anything else may be a misplaced value.
+/// Returns whether a key is a plain word and therefore safe to print. Anything else may be a misplaced secret value.
 pub(super) fn is_word(key: &str) -> bool {
     (1..=64).contains(&key.len())
         && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'))
 }
 
-/// What the parser hands over; scalars that it took for numbers or booleans are looked up in the source.
+/// The parser's output. Scalars parsed as numbers or booleans have no value here, and are read from the source text
+/// instead.
 enum Yaml {
     Null,
     Text(String),

@@ -1,5 +1,5 @@
-//! A mapping of the file and its keys: each value knows its own dotted name and place, so that whoever finds it
-//! wrong can say so.
+//! Typed access to the mappings of a configuration file. Each value has its dotted key and position, so that validation
+//! errors can name both.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -9,32 +9,32 @@ use super::raw::{self, Key, Kind, Node};
 use crate::suggest::nearest;
 use crate::variable::is_name;
 
-/// The whole vocabulary of one kind of file.
+/// The valid keys of one kind of configuration file.
 #[derive(Debug)]
 pub struct Vocabulary {
-    /// Every mapping there is, and its keys. A key of the top level stands in the mapping named "".
+    /// The dotted name and the keys of every mapping. The top level has the empty name.
     pub tables: &'static [(&'static str, &'static [&'static str])],
-    /// What to do about a file that holds nothing.
+    /// The remedy to suggest for an empty file.
     pub nothing: &'static str,
-    /// What to do about a key that is unknown on purpose; `None`: whatever is near is named.
+    /// Returns the remedy for a key that is deliberately unsupported. For `None`, the error suggests a similar key.
     pub instead: fn(&str) -> Option<&'static str>,
 }
 
 impl Vocabulary {
-    /// The keys of the mapping named `path`; `None`: no mapping.
+    /// Returns the keys of the mapping at `path`, or `None` if there is no such mapping.
     #[must_use]
     pub fn keys(&self, path: &str) -> Option<&'static [&'static str]> {
         self.tables.iter().find(|(name, _)| *name == path).map(|(_, keys)| *keys)
     }
 
-    /// Every single value's dotted name, in order.
+    /// Returns the dotted names of all values that are not mappings, in order.
     pub fn names(&self) -> impl Iterator<Item = String> {
         let all = self.tables.iter().flat_map(|(table, keys)| keys.iter().map(move |key| join(table, key)));
         all.filter(|name| self.keys(name).is_none())
     }
 }
 
-/// A mapping, known to hold no key but those of the vocabulary.
+/// A mapping that has been checked to contain only known keys.
 #[derive(Debug)]
 pub struct Table<'a> {
     vocabulary: &'static Vocabulary,
@@ -43,7 +43,7 @@ pub struct Table<'a> {
     entries: &'a [(Key, Node)],
 }
 
-/// A value of the file under its dotted name.
+/// A value in the file, with its dotted key.
 #[derive(Debug)]
 pub struct Field<'a> {
     vocabulary: &'static Vocabulary,
@@ -52,17 +52,17 @@ pub struct Field<'a> {
 }
 
 impl<'a> Table<'a> {
-    /// The file's top level, whose keys and those of every mapping in it are those of `vocabulary`.
+    /// Returns the file's top-level mapping. `vocabulary` defines its keys and those of all nested mappings.
     ///
     /// # Errors
-    /// [`Problem`]: a key that the vocabulary does not have, or no mapping.
+    /// Returns [`Problem`] if the top level is not a mapping or has an unknown key.
     pub fn root(node: &'a Node, vocabulary: &'static Vocabulary) -> Result<Self, Problem> {
         let path = String::new();
         Field { vocabulary, path, node }.table()
     }
 
-    /// The value of `key`, if the file has it. A key with nothing behind it counts as left out for a mapping
-    /// whose lines are all commented out; every other value then says that it is empty.
+    /// Returns the value of `key`, if present. An empty mapping counts as absent, because all its lines may be
+    /// commented out. Any other empty value is returned, and fails when it is read.
     pub fn get(&self, key: &'static str) -> Option<Field<'a>> {
         let path = join(&self.path, key);
         let vocabulary = self.vocabulary;
@@ -74,10 +74,10 @@ impl<'a> Table<'a> {
             .map(|(_, node)| Field { vocabulary, path, node })
     }
 
-    /// The mapping of `key`; one that is left out is an empty one, so that its own keys take their defaults.
+    /// Returns the mapping at `key`. An absent mapping is returned as empty, so that its keys use their defaults.
     ///
     /// # Errors
-    /// [`Problem`]: the value is no mapping of known keys.
+    /// Returns [`Problem`] if the value is not a mapping or has an unknown key.
     pub fn section(&self, key: &'static str) -> Result<Self, Problem> {
         self.get(key).map_or_else(
             || {
@@ -92,7 +92,8 @@ impl<'a> Table<'a> {
         )
     }
 
-    /// The value of a dotted `name`, if the file has it; for rules about several values, once all are valid.
+    /// Returns the value at the dotted `name`, if present. Use it for cross-field rules after each value has been
+    /// validated.
     pub fn find(&self, name: &str) -> Option<Field<'a>> {
         let mut entries = self.entries;
         let mut found = None;
@@ -107,7 +108,7 @@ impl<'a> Table<'a> {
         found.map(|node| Field { vocabulary: self.vocabulary, path: name.to_owned(), node })
     }
 
-    /// A problem of the value named `name`, or, where that is a default, of this mapping.
+    /// Creates a problem for the value at `name`. If the value is a default, the position is that of this mapping.
     pub fn problem(&self, name: &str, what: impl Into<String>, remedy: impl Into<String>) -> Problem {
         Problem {
             at: self.find(name).map_or(self.at, |field| field.node.at),
@@ -117,10 +118,10 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The value of `key`, which has to be there; `example` is what it could be.
+    /// Returns the value of the required `key`. `example` is a sample value for the error message.
     ///
     /// # Errors
-    /// [`Problem`]: the key is missing.
+    /// Returns [`Problem`] if the key is missing.
     pub fn require(&self, key: &'static str, example: &str) -> Result<Field<'a>, Problem> {
         self.get(key).ok_or_else(|| Problem {
             at: self.at,
@@ -135,15 +136,15 @@ impl<'a> Table<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// A problem of this value.
+    /// Creates a problem for this value.
     pub fn problem(&self, what: impl Into<String>, remedy: impl Into<String>) -> Problem {
         Problem { at: self.node.at, key: self.path.clone(), what: what.into(), remedy: remedy.into() }
     }
 
-    /// The value as a text on one line, not empty.
+    /// Returns the value as a non-empty, single-line string.
     ///
     /// # Errors
-    /// [`Problem`]: it is empty, or no single value.
+    /// Returns [`Problem`] if the value is empty or not a plain scalar.
     pub fn text(&self) -> Result<&'a str, Problem> {
         match &self.node.kind {
             Kind::Text(text) if !text.is_empty() => Ok(text),
@@ -152,10 +153,10 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The value as text, parsed; the parser's message says what is wrong, `remedy` what to write instead.
+    /// Parses the value. An error combines the parser's message with `remedy`.
     ///
     /// # Errors
-    /// [`Problem`]: it is no text, or the parser refuses it.
+    /// Returns [`Problem`] if the value is not a plain scalar or does not parse.
     pub fn parse<T>(&self, remedy: &str) -> Result<T, Problem>
     where
         T: FromStr,
@@ -164,10 +165,10 @@ impl<'a> Field<'a> {
         self.text()?.parse().map_err(|err: T::Err| self.problem(err.to_string(), remedy))
     }
 
-    /// The value as `true` or `false`.
+    /// Returns the value as a boolean.
     ///
     /// # Errors
-    /// [`Problem`]: it is neither.
+    /// Returns [`Problem`] if the value is neither `true` nor `false`.
     pub fn flag(&self) -> Result<bool, Problem> {
         match self.text()? {
             "true" => Ok(true),
@@ -176,10 +177,10 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The value as a list.
+    /// Returns the items of a list.
     ///
     /// # Errors
-    /// [`Problem`]: it is none.
+    /// Returns [`Problem`] if the value is not a list.
     pub fn list(&self) -> Result<Vec<Self>, Problem> {
         let Kind::List(items) = &self.node.kind else {
             return Err(self.wrong_kind("a list, [a, b]"));
@@ -188,26 +189,27 @@ impl<'a> Field<'a> {
         Ok(items.iter().map(item).collect())
     }
 
-    /// The value as a mapping whose keys are the file's own: names and values, in order.
+    /// Returns the names and values of a mapping with arbitrary keys, in file order.
     ///
     /// # Errors
-    /// [`Problem`]: it is none.
+    /// Returns [`Problem`] if the value is not a mapping.
     pub fn pairs(&self) -> Result<Vec<(&'a str, Self)>, Problem> {
         let Kind::Map(entries) = &self.node.kind else {
             return Err(self.wrong_kind("a mapping, `NAME: value` lines"));
         };
         let value = |(key, node): &'a (Key, Node)| {
-            // Anything but a plain name may be a misplaced value: keys of services have dashes.
+            // Put only valid variable names in error messages. Anything else may be a misplaced secret, such as an API
+            // key with dashes.
             let path = if is_name(&key.name) { join(&self.path, &key.name) } else { self.path.clone() };
             (key.name.as_str(), Self { vocabulary: self.vocabulary, path, node })
         };
         Ok(entries.iter().map(value).collect())
     }
 
-    /// The value as a mapping with known keys.
+    /// Returns the value as a mapping with known keys.
     ///
     /// # Errors
-    /// [`Problem`]: it is none, or holds an unknown key.
+    /// Returns [`Problem`] if the value is not a mapping or has an unknown key.
     pub fn table(self) -> Result<Table<'a>, Problem> {
         let Kind::Map(entries) = &self.node.kind else {
             return Err(self.wrong_kind("a mapping, `key: value` lines"));

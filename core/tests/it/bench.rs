@@ -1,4 +1,4 @@
-//! What the suites need of a door: a fresh directory, and a way to look into it from the side.
+//! Test fixtures: a fresh directory with a registry backend, and direct access to its files.
 
 use std::convert::Infallible;
 use std::fs;
@@ -15,19 +15,19 @@ use forest_core::testing::claimed;
 
 use crate::faulty::{Fault, Faulty, FaultyDoor};
 
-/// A directory behind a door.
+/// A test directory that is accessible through a backend.
 pub(crate) trait Bench: Sync {
-    /// Another client of it.
+    /// Returns a new client of the directory.
     fn door(&self) -> Box<dyn Door>;
-    /// A client like those that everybody else has.
+    /// Returns a client for the updaters that are not under test.
     fn other(&self) -> Box<dyn Door> {
         self.door()
     }
-    /// One more, whose call `at` fails; `watch` is called after each.
+    /// Returns a client that injects `fault` at call number `at`, and calls `watch` after each call.
     fn faulty<'a>(&'a self, at: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
         Box::new(FaultyDoor::new(self.door(), at, fault, watch))
     }
-    /// The directory as the server has it.
+    /// Returns the local path of the directory, for direct access.
     fn dir(&self) -> PathBuf;
 
     fn put(&self, name: &str, bytes: &[u8]) {
@@ -42,7 +42,8 @@ pub(crate) trait Bench: Sync {
         Registry::parse(&self.get("registry.json").expect("a registry")).expect("that parses")
     }
 
-    /// The names in the directory, sorted, but for those of the finished registry and the queue.
+    /// Returns the sorted names in the directory, except for the registry, its last good copy and the queue's lock
+    /// files.
     fn leftovers(&self) -> Vec<String> {
         let known = ["registry.json", ".registry.last-good.json", ".registry.flock", "queue.lock"];
         let entries =
@@ -57,26 +58,27 @@ pub(crate) trait Bench: Sync {
     }
 }
 
-/// A plain directory; in the second field whether files in it are replaced as on CIFS.
+/// A local temporary directory. The flag selects CIFS-style file replacement.
 pub(crate) struct Plain(tempfile::TempDir, pub(crate) bool);
 
 impl Plain {
-    /// In memory where there is such a directory: suites of thousands of updates would else wait for the disk.
+    /// Creates the directory in /dev/shm if possible, because suites with thousands of updates would otherwise wait for
+    /// the disk.
     pub(crate) fn new() -> Self {
         tempfile::tempdir_in("/dev/shm").map_or_else(|_| Self::on_disk(), |dir| Self(dir, false))
     }
 
-    /// On a disk, with what its syncs cost.
+    /// Creates the directory on disk, where syncs take real time.
     pub(crate) fn on_disk() -> Self {
         Self(tempfile::tempdir().unwrap(), false)
     }
 
-    /// The same, where files are replaced as on CIFS.
+    /// Creates a directory in which files are replaced as on CIFS.
     pub(crate) fn as_on_cifs() -> Self {
         Self(Self::new().0, true)
     }
 
-    /// Its door with a queue.
+    /// Returns a backend that uses `queue`.
     pub(crate) fn queued(&self, queue: Option<Arc<Queue>>) -> FsDoor {
         let door = FsDoor::open(self.0.path(), queue).unwrap();
         if self.1 { door.as_on_cifs() } else { door }
@@ -97,12 +99,12 @@ pub(crate) fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-/// An owner on a machine of its own, so that nobody can know whether it still runs.
+/// Returns an owner on another machine, whose liveness cannot be checked.
 pub(crate) fn elsewhere(label: &str) -> Owner {
     Owner { boot_id: label.to_owned(), ..Owner::current(label) }
 }
 
-/// An owner on this machine whose process is gone.
+/// Returns an owner on this machine whose process has exited.
 pub(crate) fn gone(label: &str) -> Owner {
     let me = Owner::current(label);
     Owner { pid_start: me.pid_start + 1, ..me }
@@ -112,8 +114,8 @@ pub(crate) fn creating() -> UpdateOptions {
     UpdateOptions { create_missing: true, ..UpdateOptions::default() }
 }
 
-/// The plainest change that can be told apart from every other: a tombstone of that name. Where that ends with an odd
-/// digit, an entry, which others may put there while this one waits.
+/// Makes a minimal, identifiable update by adding a tombstone for `name`. If the name ends in an odd digit, registers
+/// an entry instead, which other updaters may apply as an intent.
 pub(crate) fn mark(
     door: &dyn Door,
     clock: &dyn Clock,
@@ -138,7 +140,7 @@ fn is_entry(name: &str) -> bool {
     name.ends_with(['1', '3', '5', '7', '9'])
 }
 
-/// Is the change of [`mark`] there?
+/// Returns whether the registry contains the change that [`mark`] makes for `name`.
 pub(crate) fn marked(registry: &Registry, name: &str) -> bool {
     if is_entry(name) {
         return registry.entries(&grove()).iter().any(|entry| entry.id == name);
@@ -146,7 +148,8 @@ pub(crate) fn marked(registry: &Registry, name: &str) -> bool {
     registry.tombstone(&grove(), &name.parse().unwrap()).is_some()
 }
 
-/// So long that whatever lies there is stranded; files bear the real time, which goes on while a test runs.
+/// Returns a duration after which all leftovers are old enough to be removed. It has a margin, because file times
+/// follow the real clock.
 pub(crate) fn later(limits: &Limits) -> Duration {
     limits.stranded * 2
 }

@@ -1,4 +1,4 @@
-//! The rules of a claim, one by one, and what holds for every registry.
+//! Tests of the individual registration rules, and of properties that hold for every registry.
 
 use forest_core::registry::{
     Action, Claim, ClaimError, Document, Entry, Ports, Probes, Registry, bury, claim, remove_entry,
@@ -21,7 +21,7 @@ fn registry(nodes: &Value) -> Registry {
     Registry::parse(json!({ "updated_at": "before", "nodes": nodes }).to_string().as_bytes()).unwrap()
 }
 
-/// What node `n1` at fd00::1, instance `me`, claims.
+/// Returns the registration of node `n1` at fd00::1, instance `me`.
 fn n1() -> Claim {
     Claim {
         forest: grove(),
@@ -41,7 +41,7 @@ fn ids(registry: &Registry) -> Vec<String> {
     registry.entries(&grove()).into_iter().map(|entry| entry.id).collect()
 }
 
-/// The claim once every entry in its way was asked, with that answer for all of them.
+/// Registers `n1` after recording `answered` as the probe result of every conflicting entry.
 fn probed(registry: &Registry, answered: bool) -> Result<forest_core::registry::Change, ClaimError> {
     let Err(ClaimError::NeedsProbe(entries)) = claim(registry, &n1()) else {
         panic!("somebody must be asked first");
@@ -52,7 +52,7 @@ fn probed(registry: &Registry, answered: bool) -> Result<forest_core::registry::
 }
 
 #[test]
-fn a_new_node_is_added_whole() {
+fn new_node_is_added_with_a_complete_entry() {
     let change = claim(&Registry::empty(), &n1()).unwrap();
     assert_eq!(change.action, Action::Add);
     let due = json!({
@@ -66,7 +66,7 @@ fn a_new_node_is_added_whole() {
 }
 
 #[test]
-fn another_address_is_an_update_that_keeps_what_others_wrote() {
+fn address_change_updates_the_entry_and_preserves_unknown_keys() {
     let found = json!({"grove": [{"x": 1.10, "id": "n1", "ip": "10.0.0.1", "ipv4": "10.0.0.1", "status": "planting",
         "created_at": "long ago", "location": "fsn1", "metadata": {"instance": "me", "monitor_port": "1", "rack": "7"}}]});
     let change = probed(&registry(&found), false).unwrap();
@@ -77,14 +77,14 @@ fn another_address_is_an_update_that_keeps_what_others_wrote() {
 }
 
 #[test]
-fn an_address_of_the_other_family_that_others_wrote_is_kept() {
+fn address_of_the_other_family_from_another_program_is_preserved() {
     let found = json!({"grove": [{"id": "n1", "ip": "fd00::9", "ipv6": "fd00::9", "ipv4": "203.0.113.7"}]});
     let entry = claim(&registry(&found), &n1()).unwrap().entry;
     assert_eq!((&entry["ipv6"], &entry["ipv4"]), (&json!("fd00::1"), &json!("203.0.113.7")));
 }
 
 #[test]
-fn ports_that_differ_are_told() {
+fn only_non_default_ports_are_recorded() {
     let mut other = n1();
     other.ports.health = 9223;
     let change = claim(&Registry::empty(), &other).unwrap();
@@ -94,7 +94,7 @@ fn ports_that_differ_are_told() {
 }
 
 #[test]
-fn a_node_tells_from_where_it_sends_and_takes_it_back() {
+fn source_addresses_are_recorded_sorted_and_removed_when_gone() {
     let mut wandering = n1();
     wandering.sends_from =
         ["2001:db8::9", "203.0.113.7", "fe80::1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
@@ -108,7 +108,7 @@ fn a_node_tells_from_where_it_sends_and_takes_it_back() {
 }
 
 #[test]
-fn who_wrote_the_store_is_told_and_kept_while_that_is_not_known() {
+fn engine_version_is_recorded_and_preserved_while_unknown() {
     let told = Claim { engine_version: Some("2.15.1".parse().unwrap()), ..n1() };
     let change = claim(&Registry::empty(), &told).unwrap();
     assert_eq!(change.entry["metadata"], json!({"instance": "me", "engine_version": "2.15.1"}));
@@ -116,7 +116,7 @@ fn who_wrote_the_store_is_told_and_kept_while_that_is_not_known() {
 }
 
 #[test]
-fn the_forest_tells_the_newest_server_that_its_nodes_live_by() {
+fn forest_record_tracks_the_highest_engine_version_of_its_nodes() {
     let old = json!([{"id": "n2", "ip": "fd00::8", "metadata": {"engine_version": "2.12.3"}}]);
     let record = json!({"forests": {"grove": {"id": "grove", "size": "small"}}, "nodes": {"grove": old}});
     let found = Registry::parse(record.to_string().as_bytes()).unwrap();
@@ -125,7 +125,7 @@ fn the_forest_tells_the_newest_server_that_its_nodes_live_by() {
     let noted = claim(&found, &newer).unwrap().registry.unwrap();
     assert_eq!(noted.engine(&grove()), version("2.15.1"));
     assert_eq!(claim(&noted, &newer).unwrap().registry, None);
-    // A person went back.
+    // The operator accepted a downgrade.
     let accepted = Claim { engine_accepted: version("2.12.8"), ..newer.clone() };
     let back = claim(&noted, &accepted).unwrap().registry.unwrap();
     assert_eq!(
@@ -133,19 +133,19 @@ fn the_forest_tells_the_newest_server_that_its_nodes_live_by() {
         (version("2.12.8"), version("2.12.8"))
     );
     assert_eq!(claim(&back, &newer).unwrap().registry.unwrap().engine(&grove()), version("2.15.1"));
-    // Nobody but the laptop makes a record.
+    // Only the CLI creates forest records.
     let unknown = claim(&Registry::empty(), &newer).unwrap().registry.unwrap();
     assert_eq!((unknown.engine(&grove()), unknown.forest(&grove())), (None, None));
 }
 
 #[test]
-fn an_entry_of_earlier_tools_is_adopted() {
+fn legacy_entry_without_an_instance_is_adopted() {
     let found = json!({"grove": [{"id": "n1", "ip": "fd00::7"}]});
     assert_eq!(claim(&registry(&found), &n1()).unwrap().action, Action::Update);
 }
 
 #[test]
-fn my_id_under_another_instance_is_taken_over_only_if_it_is_silent() {
+fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
     let found =
         registry(&json!({"grove": [{"id": "n1", "ip": "fd00::7", "metadata": {"instance": "other"}}]}));
     assert_eq!(probed(&found, false).unwrap().action, Action::Update);
@@ -155,7 +155,7 @@ fn my_id_under_another_instance_is_taken_over_only_if_it_is_silent() {
 }
 
 #[test]
-fn a_copy_of_this_machine_is_told_by_both_and_takes_nothing() {
+fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
     let (original, mut copy) = (n1(), n1());
     copy.address = "fd00::2".parse().unwrap();
     let first = claim(&Registry::empty(), &original).unwrap().registry.unwrap();
@@ -169,14 +169,14 @@ fn a_copy_of_this_machine_is_told_by_both_and_takes_nothing() {
     };
     let err = asked(&first, &copy, true).unwrap_err();
     assert!(err.reason().code() == "id_conflict" && err.to_string().contains("n1 at fd00::1,"), "{err}");
-    // It leaves word, once, and the original is told by that.
+    // The clone records its address once, which lets the original detect it.
     assert_eq!(tell_of_copy(&first, &original), None);
     let told = tell_of_copy(&first, &copy).unwrap();
     assert_eq!(tell_of_copy(&told, &copy), None);
     assert_eq!(told.entries(&grove())[0].ip, "fd00::1");
     let err = asked(&told, &original, true).unwrap_err();
     assert!(err.reason().code() == "id_conflict" && err.to_string().contains("n1 at fd00::2,"), "{err}");
-    // Switched off, it is forgotten; and where the original is gone, the copy is the node.
+    // An unreachable clone is forgotten. If the original is unreachable, the clone becomes the node.
     assert_eq!(
         asked(&told, &original, false).unwrap().registry.unwrap().entries(&grove()),
         first.entries(&grove())
@@ -186,7 +186,7 @@ fn a_copy_of_this_machine_is_told_by_both_and_takes_nothing() {
 }
 
 #[test]
-fn my_address_under_another_id_is_replaced_only_if_it_is_silent() {
+fn same_address_with_another_id_is_replaced_only_if_unreachable() {
     let found = registry(&json!({"grove": [{"id": "a", "ip": "fd00::a"},
         {"id": "b", "ip": "FD00:0::1", "metadata": {"instance": "other"}}]}));
     let change = probed(&found, false).unwrap();
@@ -201,7 +201,7 @@ fn my_address_under_another_id_is_replaced_only_if_it_is_silent() {
 }
 
 #[test]
-fn my_address_without_an_instance_or_with_mine_is_replaced_unasked() {
+fn same_address_with_no_or_own_instance_is_replaced_without_a_probe() {
     for metadata in [json!(null), json!({"instance": "me"})] {
         let found = registry(
             &json!({"grove": [{"id": "b", "ip": "fd00::1", "metadata": metadata}, {"id": "n1", "ip": ""}]}),
@@ -213,7 +213,7 @@ fn my_address_without_an_instance_or_with_mine_is_replaced_unasked() {
 }
 
 #[test]
-fn an_answer_holds_only_for_the_entry_as_it_was_asked() {
+fn probe_result_is_ignored_after_the_entry_changes() {
     let entry =
         |ip: &str| registry(&json!({"grove": [{"id": "n1", "ip": ip, "metadata": {"instance": "other"}}]}));
     let mut asked = n1();
@@ -223,7 +223,7 @@ fn an_answer_holds_only_for_the_entry_as_it_was_asked() {
 }
 
 #[test]
-fn a_tombstone_keeps_a_node_out() {
+fn tombstone_prevents_registration() {
     let node = "n1".parse().unwrap();
     let found = Registry::parse(
         br#"{"forests":{"grove":{"size":"small","removed":null}},"nodes":{"grove":[{"id":"n1"}]}}"#,
@@ -238,7 +238,7 @@ fn a_tombstone_keeps_a_node_out() {
     assert_eq!(remove_entry(&removed, &grove(), &node, now()), None);
 }
 
-/// JSON of any kind, with numbers as nobody else spells them.
+/// Generates arbitrary JSON, including numbers with unusual spellings.
 fn junk() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -259,7 +259,7 @@ fn keys(values: impl Strategy<Value = Value>) -> impl Strategy<Value = serde_jso
     proptest::collection::vec(("x[a-z0-9]{1,6}", values), 0..4).prop_map(|pairs| pairs.into_iter().collect())
 }
 
-/// `known` among keys of others, before and after.
+/// Surrounds the keys of `known` with arbitrary unknown keys.
 fn among(known: Value) -> impl Strategy<Value = Value> {
     (keys(junk()), keys(junk())).prop_map(move |(before, after)| {
         let known = known.as_object().unwrap().clone();
@@ -296,8 +296,8 @@ fn registries() -> impl Strategy<Value = Value> {
     })
 }
 
-/// The registry without what agents own: what must be the same, to the byte, after any number of updates.
-/// Entries that were not among the `old` ones are left out.
+/// Renders the registry without the data that agents own, and without entries that are not in `old`. Updates must not
+/// change a byte of the result.
 fn of_others(registry: &Registry, old: &[String]) -> String {
     let mut root: Value = serde_json::from_str(&registry.render()).unwrap();
     root["updated_at"] = Value::Null;
@@ -322,7 +322,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_belongs_to_others_survives_100_updates(
+    fn unknown_data_survives_100_updates(
         root in registries(),
         steps in proptest::collection::vec((1..12_u8, 20..40_u8, 0..3_u16), 100),
     ) {
@@ -354,7 +354,7 @@ proptest! {
     }
 
     #[test]
-    fn a_claim_stands_and_a_second_one_changes_nothing(root in registries()) {
+    fn registration_adds_one_entry_and_is_idempotent(root in registries()) {
         let registry = Registry::parse(root.to_string().as_bytes()).unwrap();
         let next = claim(&registry, &n1()).unwrap().registry.expect("no entry has the instance yet");
         let mine: Vec<Entry> = next.entries(&grove()).into_iter().filter(|entry| entry.id == "n1").collect();

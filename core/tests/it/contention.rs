@@ -1,4 +1,4 @@
-//! Many updaters of one directory, with the system's clock and real locks.
+//! Concurrent updaters of one directory, with the system clock and real locks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,10 +11,11 @@ use crate::bench::{Bench, Plain, mark, marked};
 const THREADS: usize = 16;
 const UPDATES: usize = 20;
 
-/// All threads, while a reader polls the file. `queued`: through the queue, else at the lease alone.
+/// Runs all writer threads while a reader polls the file. Unless `queued` is set, the writers contend directly for the
+/// lease.
 fn contend(bench: &Plain, queued: bool, updates: usize) {
     let queue = || queued.then(|| Arc::new(Queue::new(bench.dir().join("queue.lock"))));
-    // Time for the slowest disk: the limit is a hang detector here.
+    // The timeouts only detect hangs here, so allow for the slowest disk.
     let limits = Limits {
         give_up: std::time::Duration::from_secs(600),
         queue_wait: std::time::Duration::from_secs(600),
@@ -65,13 +66,13 @@ fn sixteen_threads_lose_no_update() {
     contend(&Plain::on_disk(), true, UPDATES);
 }
 
-/// The name is free for a moment then; readers of ours do not notice.
+/// The file is briefly missing during each replacement, which the registry's reader must not notice.
 #[test]
-fn nor_do_they_where_files_are_replaced_in_two_steps() {
+fn concurrent_updates_are_not_lost_with_two_step_replacement() {
     contend(&Plain::as_on_cifs(), true, UPDATES);
 }
 
 #[test]
-fn nor_do_they_at_the_lease_alone() {
+fn concurrent_updates_are_not_lost_without_the_queue() {
     contend(&Plain::on_disk(), false, UPDATES / 5);
 }

@@ -1,4 +1,5 @@
-//! A registry that went bad: set aside once, the last good copy put back, nothing lost, never a fresh one.
+//! Recovery from a corrupt registry: it is quarantined once and restored from the last good copy. No data is lost, and
+//! it is never replaced by an empty registry.
 
 use std::sync::{Barrier, OnceLock};
 use std::thread;
@@ -16,12 +17,12 @@ use crate::bench::{Bench, Plain, elsewhere, grove, later, mark, marked};
 
 const WHOLE: &str = "{\n  \"forests\": {\"elm\": {\"weight\": 1.10}}\n}\n";
 
-/// The bad texts of the tests, and a registry's own first half.
+/// Returns samples of corrupt content, including the first half of `good`.
 fn bad_texts(good: &[u8]) -> Vec<Vec<u8>> {
     vec![good[..good.len() / 2].to_vec(), vec![], b"[]".to_vec(), b"\x00\xff\xfe\x01".to_vec()]
 }
 
-/// A directory with a registry that was written by an update, and its bytes.
+/// Returns a directory whose registry was written by an update, and the registry's bytes.
 fn written(clock: &dyn Clock, limits: &Limits) -> (Plain, Vec<u8>) {
     let bench = Plain::new();
     bench.put("registry.json", WHOLE.as_bytes());
@@ -37,7 +38,7 @@ fn virtual_clock() -> (VirtualClock, Limits) {
 
 #[test]
 fn four_updaters_at_once_quarantine_once_and_restore() {
-    // As short as it can be and still longer than a loaded machine keeps a holder of the lease waiting.
+    // Keep the stale timeout short, but longer than a loaded machine may stall the lease holder.
     let limits = Limits { stale: Duration::from_secs(4), ..Limits::default() };
     let (bench, good) = written(&SystemClock, &limits);
     for (round, bad) in bad_texts(&good).into_iter().enumerate() {
@@ -70,7 +71,7 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
 }
 
 #[test]
-fn the_same_corruption_twice_has_one_copy() {
+fn identical_corruption_is_quarantined_only_once() {
     let (clock, limits) = virtual_clock();
     let (bench, _) = written(&clock, &limits);
     for name in ["a", "b"] {
@@ -175,9 +176,9 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     assert_eq!(bench.leftovers(), copies);
 }
 
-/// Nobody would read it again, nor its copy.
+/// Otherwise neither the document nor its last good copy could be read again.
 #[test]
-fn what_is_too_big_to_be_read_is_not_written() {
+fn document_above_the_read_limit_is_not_written() {
     let (clock, limits) = virtual_clock();
     let (bench, good) = written(&clock, &limits);
     let bulks: [Value; 2] = ["x".repeat(3 << 20).into(), vec![Value::Null; 60_000].into()];
@@ -195,9 +196,9 @@ fn what_is_too_big_to_be_read_is_not_written() {
     assert_eq!(bench.leftovers(), [""; 0]);
 }
 
-/// Whatever another put in a file's place: it holds up nobody, and makes way for the last good copy.
+/// A non-regular file at the registry's path blocks no reader, and is replaced by the last good copy.
 #[test]
-fn what_is_no_file_is_moved_aside_and_restored() {
+fn non_regular_file_is_quarantined_and_the_registry_restored() {
     let (clock, limits) = virtual_clock();
     for (kind, what) in ["a pipe", "a symbolic link", "a directory", "a socket"].into_iter().enumerate() {
         let (bench, _) = written(&clock, &limits);
@@ -221,9 +222,9 @@ fn what_is_no_file_is_moved_aside_and_restored() {
     }
 }
 
-/// The copy is written at each update, whatever stands in its place.
+/// Every update writes the last good copy, whatever is at its path.
 #[test]
-fn what_is_no_file_does_not_hold_up_the_last_good_copy() {
+fn non_regular_file_does_not_block_writing_the_last_good_copy() {
     let (clock, limits) = virtual_clock();
     for is_dir in [true, false] {
         let (bench, _) = written(&clock, &limits);
@@ -242,9 +243,9 @@ fn what_is_no_file_does_not_hold_up_the_last_good_copy() {
     }
 }
 
-/// Links on the way to the directory are its owner's.
+/// Symbolic links in the configured path are trusted, because the operator created them.
 #[test]
-fn the_directory_may_lie_behind_a_link() {
+fn registry_directory_may_be_reached_through_a_symlink() {
     let (clock, limits) = virtual_clock();
     let (bench, _) = written(&clock, &limits);
     let other = tempfile::tempdir().unwrap();
@@ -261,7 +262,7 @@ fn mkfifo(path: &std::path::Path) {
 }
 
 #[test]
-fn an_empty_file_without_a_copy_is_told_as_empty() {
+fn empty_file_without_a_copy_is_reported_as_empty() {
     let (clock, limits) = virtual_clock();
     let bench = Plain::new();
     bench.put("registry.json", b" \n");
@@ -275,7 +276,7 @@ fn an_empty_file_without_a_copy_is_told_as_empty() {
     assert_eq!((err.to_string(), err.reason().code()), (told, "registry_missing"));
 }
 
-/// A clock that mends the file, once, while somebody waits.
+/// A clock that repairs the registry file once, during the first sleep that reaches a given time.
 struct Mending<'a>(&'a VirtualClock, &'a Plain, &'a [u8], Duration, OnceLock<()>);
 
 impl Clock for Mending<'_> {
@@ -296,7 +297,7 @@ impl Clock for Mending<'_> {
 }
 
 #[test]
-fn bad_bytes_that_pass_are_never_touched() {
+fn transient_corruption_is_not_quarantined() {
     let (clock, limits) = virtual_clock();
     let (bench, good) = written(&clock, &limits);
     bench.put("registry.json", &good[..good.len() / 2]);
@@ -308,7 +309,7 @@ fn bad_bytes_that_pass_are_never_touched() {
 }
 
 #[test]
-fn a_good_look_clears_the_suspicion() {
+fn successful_read_resets_the_corruption_timer() {
     let (clock, limits) = virtual_clock();
     let (bench, good) = written(&clock, &limits);
     bench.put("registry.json", b"[]");
@@ -316,7 +317,7 @@ fn a_good_look_clears_the_suspicion() {
     let mending = Mending(&clock, &bench, &good, mended, OnceLock::new());
     let mut first = true;
     let change = |registry: &Registry| {
-        // Bad again, and the lease run out before the commit.
+        // Corrupt the file again, and let the lease expire before the commit.
         if std::mem::take(&mut first) {
             bench.put("registry.json", b"[]");
             clock.advance(limits.hold);
@@ -329,9 +330,10 @@ fn a_good_look_clears_the_suspicion() {
     assert!(clock.boottime() >= mended + limits.stale, "restored too early");
 }
 
-/// One who writes had moved aside the copy just before, and the registry: that is no registry that never was.
+/// A writer may move the copy and then the registry aside just as each is read. That must not count as a missing
+/// registry.
 #[test]
-fn a_reader_who_finds_neither_the_registry_nor_its_copy_looks_again() {
+fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
     let (clock, limits) = virtual_clock();
     let (bench, good) = written(&clock, &limits);
     let files = Files::default();
@@ -342,9 +344,9 @@ fn a_reader_who_finds_neither_the_registry_nor_its_copy_looks_again() {
     assert_eq!(read::<Registry>(&*bench.door(), &mending, &limits, &files).unwrap().bytes, good);
 }
 
-/// Whoever reads it knows that nothing is to be begun anew.
+/// The caller needs this to know that it must not create a new registry.
 #[test]
-fn a_missing_registry_is_told_apart_from_one_that_has_a_copy() {
+fn missing_registry_error_reports_whether_a_copy_exists() {
     let (clock, limits) = virtual_clock();
     let (bench, _) = written(&clock, &limits);
     for (copy, told) in
@@ -362,7 +364,7 @@ fn a_missing_registry_is_told_apart_from_one_that_has_a_copy() {
 }
 
 #[test]
-fn a_reader_outlasts_a_torn_read_and_tells_the_rest_apart() {
+fn reader_retries_torn_reads_and_classifies_persistent_errors() {
     let (clock, limits) = virtual_clock();
     let (bench, good) = written(&clock, &limits);
     let files = Files::default();

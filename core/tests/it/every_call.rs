@@ -1,6 +1,7 @@
-//! Every call of an update fails once in every way, from several starting points. Whatever comes of it, the
-//! registry parses at every moment, an update that returned `Ok` is there, and the next updater succeeds and
-//! leaves nothing lying about.
+//! Injects every kind of fault at every backend call of an update, from several initial states.
+//!
+//! In each case the registry must parse at all times, an update that returned `Ok` must be present, and the next
+//! updater must succeed and clean up all leftovers.
 
 use forest_core::registry::{Clock, Document, Limits, Op, Owner, Registry};
 use forest_core::testing::{VirtualClock, claimed};
@@ -9,20 +10,20 @@ use jiff::Timestamp;
 use crate::bench::{Bench, elsewhere, gone, grove, later, mark, marked};
 use crate::faulty::{Fault, FaultyDoor, publishes};
 
-/// What the directory holds before the update that fails.
+/// The state of the directory before the faulty update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
     Nothing,
     Registry,
-    /// The update finds what it wants.
+    /// The registry already contains the change.
     Unchanged,
-    /// A lease was left by a process that died right after taking it.
+    /// A process died right after acquiring the lease.
     DeadLease,
-    /// The same, dead between its copy's publication and the registry's.
+    /// A process died between publishing the last good copy and publishing the registry.
     HalfCommitted,
-    /// The same, dead between the two renames by which the registry is replaced on CIFS.
+    /// A process died between the two renames that replace the registry on CIFS.
     HalfReplaced,
-    /// Word of a change was left by an updater that died.
+    /// An updater died and left its intent.
     Intent,
     /// A corrupt registry with a good copy.
     Corrupt,
@@ -39,7 +40,7 @@ pub(crate) const STARTS: [Start; 8] = [
     Start::Corrupt,
 ];
 
-/// The node of whose entry word was left.
+/// The node in the abandoned intent.
 const LEFT: &str = "left-1";
 
 fn prepare(bench: &impl Bench, clock: &dyn Clock, limits: &Limits, start: Start) {
@@ -69,7 +70,7 @@ fn prepare(bench: &impl Bench, clock: &dyn Clock, limits: &Limits, start: Start)
     }
 }
 
-/// Updaters die, each one call later than the one before, until the directory is in that state.
+/// Runs updaters that each die one call later than the previous one, until `reached` returns true.
 fn die_once(
     bench: &impl Bench,
     clock: &dyn Clock,
@@ -81,10 +82,10 @@ fn die_once(
     for at in 0..200 {
         let faulty = FaultyDoor::new(bench.other(), at, fault, &quiet);
         if fault == Fault::DeadBetween {
-            // The lease of the one that died before would shift the calls.
+            // Clear the previous updater's lease, which would shift the call numbers.
             mark(&*bench.other(), clock, &gone("between"), limits, &format!("between-{at}")).unwrap();
         }
-        // What strikes no publication lets the update pass.
+        // This fault affects only publish calls, so the update may succeed.
         let died = mark(&faulty, clock, &gone("dead"), limits, &format!("dead-{at}"));
         assert!(died.is_err() || fault == Fault::DeadBetween, "at call {at}");
         if reached() {
@@ -94,14 +95,14 @@ fn die_once(
     panic!("no death led there");
 }
 
-/// One run: an update with one fault at call `at`, then one without. `false`: the update has fewer calls.
+/// Runs an update with a fault at call `at`, then verifies recovery. Returns `false` if the update makes fewer calls.
 fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) -> bool {
     let bench = new();
     let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
     prepare(&bench, &clock, &limits, start);
     let what = format!("{start:?}, {fault:?} at call {at}");
 
-    // Then the registry is put back before its copy is replaced: one of both is good at every moment.
+    // In these cases the registry is restored before its copy is replaced, so only one of the two is always valid.
     let restores = matches!(start, Start::Corrupt | Start::HalfReplaced);
     let watch = || {
         let Some(bytes) = bench.get("registry.json").filter(|_| !restores) else {
@@ -158,12 +159,13 @@ fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) ->
     true
 }
 
-/// Must an update outlast it? An answer that is lost ends none before it publishes, nor does a read that fails.
+/// Returns whether an update must survive this fault. It must survive a lost response before publishing, and a failed
+/// read.
 fn passes(fault: Fault, op: Op) -> bool {
     match fault {
         Fault::LostBefore | Fault::LostAfter => !publishes(op),
         Fault::Refused => op == Op::Read,
-        // A copy whose read was torn is a bad one, and the update refused.
+        // A torn read of the last good copy makes it appear corrupt, so the update may fail.
         Fault::Torn
         | Fault::DeadBefore
         | Fault::DeadAfter
@@ -174,7 +176,7 @@ fn passes(fault: Fault, op: Op) -> bool {
     }
 }
 
-/// Every fault at every call.
+/// Runs every fault at every call, from the state `start`.
 pub(crate) fn every_call<B: Bench>(new: &impl Fn() -> B, start: Start) {
     for fault in Fault::ALL {
         let calls = (0..).take_while(|at| run(new, start, fault, *at)).count();

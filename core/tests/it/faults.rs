@@ -1,4 +1,4 @@
-//! Faults at each call of an update, on a file system.
+//! Fault injection tests of the update algorithm on a file system.
 
 use forest_core::registry::{Clock, Door, Limits, Outcome, Owner, Restored};
 use forest_core::testing::VirtualClock;
@@ -8,9 +8,9 @@ use crate::bench::{Bench, Plain, elsewhere, mark, marked};
 use crate::every_call::{STARTS, every_call};
 use crate::faulty::{Fault, Faulty as _, FaultyDoor};
 
-/// A lease that was left behind is known for one after a minute, however often the share does not answer.
+/// An abandoned lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
-fn a_stale_lease_is_taken_away_between_spells_without_an_answer() {
+fn stale_lease_is_broken_despite_intermittent_outages() {
     for spell in [30, 60, 120] {
         let (bench, quiet) = (Plain::new(), || {});
         let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
@@ -26,10 +26,10 @@ fn a_stale_lease_is_taken_away_between_spells_without_an_answer() {
     }
 }
 
-/// What is refused because somebody has the file open is done as soon as it is closed, under the same lease; what is
-/// refused for longer is told, and what was acknowledged before is still to be had.
+/// A publish that is refused because the file is open is retried under the same lease. If the refusal persists, the
+/// update fails and earlier updates are preserved.
 #[test]
-fn a_file_that_is_open_is_replaced_once_it_is_closed() {
+fn open_file_is_replaced_once_it_is_closed() {
     for (refusals, done) in [(1, true), (5, true), (10_000, false)] {
         let (bench, quiet) = (Plain::new(), || {});
         let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
@@ -48,10 +48,10 @@ fn a_file_that_is_open_is_replaced_once_it_is_closed() {
     }
 }
 
-/// A lease that could not be given back, since the share gave no answer, holds up others for a minute, but not
-/// the process that left it: neither the update that starts over nor the next one.
+/// A lease that could not be released during an outage blocks other processes for a minute. It must block neither the
+/// retry nor the next update of the process that left it.
 #[test]
-fn nobody_waits_for_a_lease_of_its_own() {
+fn process_does_not_wait_for_its_own_abandoned_lease() {
     let struck = (0..).take_while(|at| {
         let (bench, quiet) = (Plain::new(), || {});
         let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
@@ -68,7 +68,7 @@ fn nobody_waits_for_a_lease_of_its_own() {
 }
 
 #[test]
-fn one_fault_at_every_call_of_an_update() {
+fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
     std::thread::scope(|scope| {
         for start in STARTS {
             scope.spawn(move || every_call(&Plain::new, start));
@@ -77,10 +77,10 @@ fn one_fault_at_every_call_of_an_update() {
     });
 }
 
-/// A holder that died between the two renames, and whose lease is known for a dead one's, holds up nobody for the
-/// registry that is missing; what it had written is there.
+/// If a holder dies between the two renames and its lease is known to be dead, the next updater restores the missing
+/// registry without waiting. The dead holder's change is included.
 #[test]
-fn a_registry_that_was_moved_aside_is_put_back_at_once() {
+fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
     let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
     let (bench, quiet) = (Plain::as_on_cifs(), || {});
     mark(&*bench.door(), &clock, &Owner::current("first"), &limits, "first").unwrap();
@@ -102,9 +102,9 @@ fn a_registry_that_was_moved_aside_is_put_back_at_once() {
     panic!("no call moved it aside");
 }
 
-/// The answer to a commit is lost, and it has had its effect: that is a success.
+/// A commit that took effect is a success, even if its response was lost.
 #[test]
-fn a_lost_answer_to_what_was_done_is_a_success() {
+fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
     let outcomes = (0..).map_while(|at| {
         let bench = Plain::new();
         let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
@@ -114,6 +114,6 @@ fn a_lost_answer_to_what_was_done_is_a_success() {
         faulty.struck().then_some(result.is_ok())
     });
     let succeeded = outcomes.filter(|ok| *ok).count();
-    // The move of the lease, both publications, and all of release and sweep.
+    // These are the lease rename, both publish calls, and all calls of the release and cleanup.
     assert!(succeeded >= 7, "{succeeded}");
 }

@@ -1,4 +1,4 @@
-//! A door that fails in a chosen way: once, at a chosen call, or again and again for a while.
+//! A backend wrapper that injects a fault, either once at a chosen call or repeatedly.
 
 use std::io;
 use std::sync::OnceLock;
@@ -9,27 +9,28 @@ use jiff::Timestamp;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// An error, without effect.
+    /// The call fails and has no effect.
     Refused,
-    /// An answer that is lost before the effect.
+    /// The request is lost, so the call has no effect.
     LostBefore,
-    /// An answer that is lost after the effect.
+    /// The response is lost after the call has taken effect.
     LostAfter,
-    /// The process dies before the effect: this call and all after it fail.
+    /// The process dies before the call takes effect. This call and all later ones fail.
     DeadBefore,
-    /// The process dies after the effect.
+    /// The process dies after the call takes effect.
     DeadAfter,
-    /// The process dies between the two renames by which a file is replaced on CIFS; calls that publish nothing are
-    /// left alone.
+    /// The process dies between the two renames that replace a file on CIFS. Only publish calls are affected.
     DeadBetween,
-    /// A read returns half of what is there; other calls are left alone.
+    /// A read returns half of the content. Other calls are not affected.
     Torn,
-    /// So many calls in a row are lost before their effect, from the chosen one on; those that publish never.
+    /// This many consecutive calls are lost without effect, starting at the chosen one. Publish and sync calls are not
+    /// affected.
     Outage(usize),
-    /// So many publications in a row are refused, and what they were to replace is gone: a CIFS client does so where
-    /// a program of the same machine has it open.
+    /// This many consecutive publish calls are refused, and their target is deleted. A CIFS client does this if a
+    /// process on the same machine has the target open.
     Occupied(usize),
-    /// Of every so many calls, as many are answered as are lost; those that publish are always answered.
+    /// Runs of lost calls alternate with equally long runs of successful calls. Publish and sync calls are not
+    /// affected.
     Spells,
 }
 
@@ -45,12 +46,12 @@ impl Fault {
     ];
 }
 
-/// A door with a fault.
+/// A backend with an injected fault.
 pub(crate) trait Faulty {
     fn door(&self) -> &dyn Door;
-    /// The chosen call.
+    /// Returns the operation at which the fault was first injected.
     fn op(&self) -> Option<Op>;
-    /// Was the chosen call made?
+    /// Returns whether the chosen call was reached.
     fn struck(&self) -> bool;
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct FaultyDoor<'a> {
     refusals: AtomicUsize,
     dead: AtomicBool,
     op: OnceLock<Op>,
-    /// Called after each call, whatever came of it.
+    /// Called after each backend call, whatever its result.
     watch: &'a (dyn Fn() + Sync),
 }
 
@@ -156,7 +157,7 @@ impl Door for FaultyDoor<'_> {
     }
 
     fn prove(&self) -> Result<(), DoorError> {
-        // No call of its own, as below.
+        // This does not count as a call, like `remove_whole` below.
         self.inner.prove()
     }
 
@@ -192,7 +193,8 @@ impl Door for FaultyDoor<'_> {
         if self.dead.load(Ordering::SeqCst) {
             return None;
         }
-        // No call of its own: in a door that has it, it is made of several, which the door's own suite strikes.
+        // This does not count as a call. A backend implements it with several requests, which its own suite tests with
+        // faults.
         let removed = self.inner.remove_whole(dir, name);
         (self.watch)();
         removed

@@ -1,4 +1,4 @@
-//! The lock of the one agent of a state directory, handed to another program as it is in an exec.
+//! Tests passing the agent's instance lock to another process, as happens in an exec.
 
 use std::env;
 use std::path::Path;
@@ -10,7 +10,7 @@ use forest_core::registry::{Clock, InstanceError, InstanceLock, SystemClock};
 const LOCK: &str = "FOREST_TEST_INSTANCE_LOCK";
 
 #[test]
-fn it_travels_as_standard_input_and_no_child_has_it() {
+fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
     if let Some(path) = env::var_os(LOCK) {
         return heir(Path::new(&path));
     }
@@ -20,7 +20,7 @@ fn it_travels_as_standard_input_and_no_child_has_it() {
     assert!(InstanceLock::from_inherited(&path).unwrap().is_none());
 
     let mut heir = Command::new(env::current_exe().unwrap());
-    heir.args(["--exact", "instance::it_travels_as_standard_input_and_no_child_has_it"]);
+    heir.args(["--exact", "instance::lock_is_inherited_through_stdin_but_not_by_spawned_children"]);
     heir.env(LOCK, &path).stdin(lock.hand_over().unwrap()).stdout(Stdio::null());
     let mut child = heir.spawn().unwrap();
     drop((heir, lock));
@@ -28,7 +28,7 @@ fn it_travels_as_standard_input_and_no_child_has_it() {
     assert!(is_let_go(&path));
 }
 
-/// The program after the exec.
+/// Plays the role of the program after the exec.
 fn heir(path: &Path) {
     let lock = InstanceLock::from_inherited(path).unwrap().expect("standard input is the lock");
     let held = InstanceLock::acquire(path).unwrap_err();
@@ -40,15 +40,15 @@ fn heir(path: &Path) {
 
     let mut child = Command::new("sleep").arg("600").spawn().unwrap();
     drop(lock);
-    // The parent lets its own descriptor go about now.
+    // The parent closes its own descriptor at about this time.
     let free = is_let_go(path);
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(free, "a spawned child has the lock");
 }
 
-/// Waits for it: a child that another test is just starting has a copy of every descriptor until its exec. The
-/// bound only ends a hang.
+/// Waits until the lock is free, because a child that another test is spawning has a copy of every descriptor until its
+/// exec. The timeout only detects a hang.
 fn is_let_go(path: &Path) -> bool {
     (0..6000).any(|_| {
         let free = InstanceLock::acquire(path).is_ok();

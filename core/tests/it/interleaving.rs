@@ -1,5 +1,5 @@
-//! Updaters stepped call by call, in every order that a seed makes, among them some that sleep in the middle of
-//! an update until long after their lease was taken away, and then go on.
+//! Runs updaters one backend call at a time, in an order derived from a seed. Some pause in the middle of an update,
+//! and resume long after their lease was broken.
 
 use std::fs;
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use crate::bench::{Bench, Plain, elsewhere, mark, marked};
 const UPDATERS: usize = 3;
 const UPDATES: usize = 3;
 
-/// Lets one updater at a time make one call.
+/// A scheduler that lets one updater at a time make one call.
 #[derive(Default)]
 struct Gate {
     state: Mutex<State>,
@@ -37,7 +37,7 @@ impl Gate {
         self.state.lock().unwrap()
     }
 
-    /// Waits for its turn.
+    /// Blocks until updater `me` is scheduled.
     fn pass(&self, me: usize) {
         let mut state = self.state();
         state.waiting[me] = true;
@@ -47,8 +47,8 @@ impl Gate {
         state.waiting[me] = false;
     }
 
-    /// Lets updaters pass in an order drawn from `rng` until all are done. Now and then one is left asleep
-    /// while the others go on and the time passes in which a lease becomes stale.
+    /// Schedules updaters in an order drawn from `rng` until all have finished. Occasionally pauses one and advances
+    /// the clock by the stale timeout while the others continue.
     fn drive(&self, rng: &mut StdRng, clock: &VirtualClock, stale: Duration) {
         let mut asleep = [0_u32; UPDATERS];
         loop {
@@ -65,7 +65,7 @@ impl Gate {
             let from = if awake.is_empty() { &ready } else { &awake };
             let next = from[rng.random_range(0..from.len())];
             if rng.random_ratio(1, 30) {
-                // Before its call, which then comes too late.
+                // Pause the updater before its call, so that the call arrives too late.
                 asleep[next] = rng.random_range(10..300);
                 clock.advance(stale);
                 continue;
@@ -77,7 +77,7 @@ impl Gate {
     }
 }
 
-/// Takes an updater out, however its thread ends.
+/// Marks an updater as finished when its thread exits, even by a panic.
 struct Leaves<'a>(&'a Gate, usize);
 
 impl Drop for Leaves<'_> {
@@ -87,13 +87,13 @@ impl Drop for Leaves<'_> {
     }
 }
 
-/// One updater's door and clock: each call waits for its turn first.
+/// One updater's backend and clock. Each call first waits to be scheduled.
 struct Gated<'a> {
     inner: &'a dyn Door,
     clock: &'a VirtualClock,
     gate: &'a Gate,
     me: usize,
-    /// Publishes by writing the file, whether the lease still stands or not.
+    /// If set, publishing writes the target directly, even after the lease is lost.
     unfenced: Option<&'a Plain>,
 }
 
@@ -151,12 +151,12 @@ impl Door for Gated<'_> {
     }
 }
 
-/// All updates in the order of `seed`; the names of those that were acknowledged and are not there.
+/// Runs all updates in the order given by `seed`, and returns the names of acknowledged updates that are missing.
 fn lost(seed: u64, fenced: bool) -> Vec<String> {
     let bench = Plain::new();
     let (clock, gate) = (VirtualClock::new(Timestamp::now()), Gate::default());
     let limits = Limits {
-        // Waiters' pauses must not use up the holder's time, which all share here.
+        // All updaters share one clock, so the waiters' delays must not use up the holder's hold time.
         retry_min: Duration::from_millis(1),
         retry_max: Duration::from_millis(5),
         give_up: Duration::from_secs(1_000_000),
@@ -178,7 +178,7 @@ fn lost(seed: u64, fenced: bool) -> Vec<String> {
         }
         gate.drive(&mut StdRng::seed_from_u64(seed), &clock, limits.stale);
     });
-    // The last good copy is never older than what was acknowledged.
+    // The last good copy must also contain every acknowledged update.
     let texts = ["registry.json", ".registry.last-good.json"].map(|name| bench.get(name).unwrap());
     let registries = texts.map(|text| Registry::parse(&text).unwrap());
     let all = (0..UPDATERS).flat_map(|me| (0..UPDATES).map(move |update| format!("u{me}-{update}")));
@@ -189,13 +189,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_order_loses_an_update(seed in any::<u64>()) {
+    fn no_interleaving_loses_an_update(seed in any::<u64>()) {
         prop_assert_eq!(lost(seed, true), Vec::<String>::new());
     }
 }
 
-/// What the test above is worth: without the fence some of these orders do lose updates.
+/// Validates the test above by showing that it detects lost updates when fencing is disabled.
 #[test]
-fn without_the_fence_some_order_does() {
+fn some_interleaving_loses_an_update_without_fencing() {
     assert!((0..200).any(|seed| !lost(seed, false).is_empty()));
 }

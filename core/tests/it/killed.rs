@@ -1,4 +1,4 @@
-//! Updaters killed with SIGKILL at any instruction: what they acknowledged is there, and no lease is stuck.
+//! Kills updaters with SIGKILL at random points. Acknowledged updates must be present, and the lease must not be stuck.
 
 use std::env;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -19,7 +19,7 @@ const UPDATERS: usize = 4;
 const KILLS: usize = 25;
 
 #[test]
-fn what_was_acknowledged_outlives_kill_9() {
+fn acknowledged_updates_survive_sigkill() {
     if let Some(dir) = env::var_os(DIR) {
         updater(Path::new(&dir));
     }
@@ -34,7 +34,7 @@ fn what_was_acknowledged_outlives_kill_9() {
             });
         }
     });
-    // The last ones' lease, if one stands, is that of a dead process: nobody waits for it to become stale.
+    // Any remaining lease belongs to a dead local process, so it is broken without waiting for the stale timeout.
     let (door, me, begun) = (bench.door(), Owner::current("last"), SystemClock.boottime());
     mark(&*door, &SystemClock, &me, &Limits::default(), "last").unwrap();
     assert!(SystemClock.boottime() - begun < Limits::default().stale, "the lease was stuck");
@@ -46,21 +46,21 @@ fn what_was_acknowledged_outlives_kill_9() {
     assert!(!bench.dir().join(".registry.lease").exists());
 }
 
-/// Starts an updater, kills it a few updates later, and returns what it acknowledged.
+/// Starts an updater, kills it after a few updates, and returns the updates that it acknowledged.
 fn one_life(dir: &Path) -> Vec<String> {
     let mut child = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "killed::what_was_acknowledged_outlives_kill_9", "--nocapture"])
+        .args(["--exact", "killed::acknowledged_updates_survive_sigkill", "--nocapture"])
         .env(DIR, dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let output = BufReader::new(child.stdout.take().unwrap());
-    // A line that was cut short by the death has no end mark.
+    // A line truncated by the kill has no end marker.
     let ack = |line: String| Some(line.strip_prefix("ack ")?.strip_suffix(" end")?.to_owned());
     let mut acks = output.lines().map_while(Result::ok).filter_map(ack);
     let mut names: Vec<String> = acks.by_ref().take(rand::random_range(0..5)).collect();
-    // Anywhere in the next update.
+    // Kill the updater at a random point in its next update.
     SystemClock.sleep(Duration::from_micros(rand::random_range(0..20_000)));
     end(&mut child);
     names.extend(acks);
@@ -69,18 +69,18 @@ fn one_life(dir: &Path) -> Vec<String> {
 
 fn end(child: &mut Child) {
     child.kill().unwrap();
-    // One that failed by itself was not killed, and proves nothing.
+    // An updater that exited on its own proves nothing.
     assert_eq!(child.wait().unwrap().signal(), Some(9), "the updater ended by itself");
 }
 
-/// Updates until it is killed.
+/// Runs updates until the process is killed.
 fn updater(dir: &Path) -> ! {
     let door = FsDoor::open(dir, Some(Arc::new(Queue::new(dir.join("queue.lock"))))).unwrap();
     let (owner, mut output) = (Owner::current("updater"), std::io::stdout());
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         mark(&door, &SystemClock, &owner, &Limits::default(), &name).unwrap();
-        // Fails, and so ends this process, once nobody reads it any more.
+        // The write fails, and ends this process, once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }
     unreachable!("the numbers do not end")

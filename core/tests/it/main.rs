@@ -1,7 +1,7 @@
-//! The registry as its users see it: its text, its changes, and the update algorithm under faults, crashes,
+//! Integration tests of the registry: its file format, its changes, and the update algorithm under faults, crashes,
 //! interleavings and contention.
 //!
-//! What runs over a [`bench::Bench`] runs over any door.
+//! Tests written against [`bench::Bench`] work with any backend.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

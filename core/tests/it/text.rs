@@ -1,4 +1,4 @@
-//! The file's text through the whole algorithm: what others wrote is there, to the byte, after 100 updates.
+//! Checks the file content after complete updates. Data from other programs must be preserved byte for byte.
 
 use std::convert::Infallible;
 
@@ -45,7 +45,7 @@ const BEFORE: &str = r#"{
 "#;
 
 #[test]
-fn a_hundred_updates_change_what_they_own_and_nothing_else() {
+fn hundred_updates_change_only_the_keys_they_own() {
     let bench = Plain::new();
     bench.put("registry.json", BEFORE.as_bytes());
     let (clock, limits, owner) =
@@ -111,7 +111,7 @@ fn a_hundred_updates_change_what_they_own_and_nothing_else() {
 }
 
 #[test]
-fn a_document_in_a_directory_of_its_own_goes_the_same_way() {
+fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
     let bench = Plain::new();
     let (clock, limits, owner) =
         (VirtualClock::new(Timestamp::now()), Limits::default(), Owner::current("me"));

@@ -8,7 +8,7 @@ use super::*;
 
 type Open = fn(BorrowedFd<'_>, &str, OFlags, Mode) -> Result<OwnedFd, Errno>;
 
-/// By the call that does it all, and without.
+/// The `openat2` resolver and its fallback.
 const WAYS: [Open; 2] = [resolve, walk];
 
 fn dir() -> (tempfile::TempDir, OwnedFd) {
@@ -22,7 +22,7 @@ fn pipe(path: &Path) {
 }
 
 #[test]
-fn links_and_ways_out_are_refused_at_every_level() {
+fn symlinks_and_escaping_paths_are_rejected_at_every_level() {
     let (dir, fd) = dir();
     let at = |name: &str| dir.path().join(name);
     fs::create_dir_all(at("in/deep")).unwrap();
@@ -48,7 +48,7 @@ fn links_and_ways_out_are_refused_at_every_level() {
 }
 
 #[test]
-fn what_is_no_file_is_named_and_waits_for_nobody() {
+fn non_regular_file_is_rejected_without_blocking() {
     let (dir, fd) = dir();
     let at = |name: &str| dir.path().join(name);
     pipe(&at("pipe"));
@@ -72,14 +72,14 @@ fn what_is_no_file_is_named_and_waits_for_nobody() {
 }
 
 #[test]
-fn no_more_is_read_than_the_bound() {
+fn read_rejects_files_above_the_size_limit() {
     let (dir, fd) = dir();
     let path = dir.path().join("file");
     let file = File::create(&path).unwrap();
     let read = || read(&fd, "file", OFlags::RDONLY);
     file.set_len(MAX_BYTES).unwrap();
     assert_eq!(read().unwrap().len() as u64, MAX_BYTES);
-    // Of a sparse file of a terabyte nothing is read at all.
+    // A sparse file of one terabyte is rejected without being read.
     for size in [MAX_BYTES + 1, 1 << 40] {
         file.set_len(size).unwrap();
         assert_eq!(Unfit::of(&read().unwrap_err()), Some(Unfit::TooBig(size)));

@@ -7,7 +7,7 @@ fn opener(path: PathBuf) -> impl FnOnce() -> io::Result<File> {
     move || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// The lock once its holder has let it go: a child that another test is just starting has a copy of the holder's
+/// Acquires the lock, retrying while it is held. A child that another test is spawning has a copy of the holder's
 /// descriptor until its exec.
 fn acquired(path: &Path) -> InstanceLock {
     for _ in 0..60_000 {
@@ -20,7 +20,7 @@ fn acquired(path: &Path) -> InstanceLock {
 }
 
 #[test]
-fn a_second_agent_learns_the_firsts_pid() {
+fn second_acquire_reports_the_pid_of_the_holder() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = InstanceLock::acquire(&path).unwrap();
@@ -31,7 +31,7 @@ fn a_second_agent_learns_the_firsts_pid() {
 }
 
 #[test]
-fn a_holder_that_died_while_it_started_a_child_is_waited_for() {
+fn acquire_waits_when_the_recorded_holder_is_dead() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let mut held = InstanceLock::acquire(&path).unwrap();
@@ -46,7 +46,7 @@ fn a_holder_that_died_while_it_started_a_child_is_waited_for() {
 }
 
 #[test]
-fn a_copy_that_was_handed_over_keeps_the_lock() {
+fn duplicated_descriptor_keeps_the_lock() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = InstanceLock::acquire(&path).unwrap();
@@ -60,7 +60,7 @@ fn a_copy_that_was_handed_over_keeps_the_lock() {
 }
 
 #[test]
-fn a_queue_that_is_held_too_long_is_left_out_for_a_while() {
+fn queue_is_bypassed_for_a_while_after_a_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let (local, share) = (dir.path().join("local"), dir.path().join("share"));
     let (clock, limits) = (VirtualClock::new(Timestamp::UNIX_EPOCH), Limits::default());

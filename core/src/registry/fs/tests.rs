@@ -15,7 +15,7 @@ fn publish(door: &FsDoor, staged: &str, target: &str) -> Result<(), DoorError> {
 }
 
 #[test]
-fn nothing_is_overwritten_and_no_full_directory_removed() {
+fn backend_never_overwrites_or_removes_a_non_empty_directory() {
     let (_dir, door) = door();
     door.mkdir("a").unwrap();
     door.mkdir("b").unwrap();
@@ -30,7 +30,7 @@ fn nothing_is_overwritten_and_no_full_directory_removed() {
 }
 
 #[test]
-fn staging_creates_nothing() {
+fn stage_and_publish_fail_without_the_staging_file() {
     let (_dir, door) = door();
     assert_eq!(door.stage("x", b"1").unwrap_err().kind, Kind::NotFound);
     assert_eq!(publish(&door, "x", "y").unwrap_err().kind, Kind::NotFound);
@@ -50,21 +50,21 @@ fn a_replaced_file_keeps_its_mode_and_a_new_one_is_private() {
 }
 
 #[test]
-fn in_two_steps_as_in_one() {
+fn two_step_replace_on_cifs_behaves_like_a_single_rename() {
     let (dir, door) = door();
     let door = door.as_on_cifs();
     let content = || fs::read(dir.path().join("file")).ok();
     door.write_new("staged", b"1").unwrap();
     publish(&door, "staged", "file").unwrap();
     assert_eq!(content().as_deref(), Some(&b"1"[..]));
-    // Without a lease nothing is moved.
+    // Without the staged file, which means a lost lease, nothing is moved.
     assert_eq!(publish(&door, "staged", "file").unwrap_err().kind, Kind::NotFound);
     assert_eq!(content().as_deref(), Some(&b"1"[..]));
     door.mkdir("lease").unwrap();
     door.write_new("lease/n.json", b"2").unwrap();
     publish(&door, "lease/n.json", "file").unwrap();
     assert_eq!(content().as_deref(), Some(&b"2"[..]));
-    // What cannot be put there leaves what stood there.
+    // A failed publish leaves the existing file intact.
     door.write_new("staged", b"3").unwrap();
     assert!(publish(&door, "staged", "file/below").is_err());
     assert_eq!(content().as_deref(), Some(&b"2"[..]));
@@ -74,12 +74,12 @@ fn in_two_steps_as_in_one() {
 }
 
 #[test]
-fn cifs_is_known_by_its_number() {
+fn cifs_is_detected_by_its_magic_number() {
     assert!(is_cifs(0xff53_4d42_u32) && is_cifs(0xfe53_4d42_i64) && is_cifs(-11_317_950_i32));
     assert!(!is_cifs(0xef53_u32) && !is_cifs(0_i64));
 }
 
-/// Another user's can be made by root alone; to anybody else the file stays one's own.
+/// Only root can give the file to another user. For other users, the test runs with their own file.
 #[test]
 fn a_replaced_file_keeps_its_owner_and_group_where_that_is_allowed() {
     let (dir, door) = door();
@@ -94,7 +94,7 @@ fn a_replaced_file_keeps_its_owner_and_group_where_that_is_allowed() {
 }
 
 #[test]
-fn the_directory_is_the_one_that_was_opened() {
+fn backend_keeps_using_its_directory_after_a_rename() {
     let (dir, door) = door();
     let (here, moved) = (dir.path().join("here"), dir.path().join("moved"));
     door.mkdir("here").unwrap();
@@ -106,7 +106,7 @@ fn the_directory_is_the_one_that_was_opened() {
 }
 
 #[test]
-fn errors_name_call_and_path() {
+fn error_names_the_operation_and_path() {
     let (dir, door) = door();
     let err = door.read("x").unwrap_err();
     assert_eq!(err.to_string(), format!("cannot read {}", dir.path().join("x").display()));

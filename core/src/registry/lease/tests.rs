@@ -30,7 +30,7 @@ impl Bench {
         self.door.list(path).unwrap()
     }
 
-    /// What a holder leaves that died with these of its files.
+    /// Creates the lease directory of a dead holder, containing these files.
     fn leave(&self, names: &[&str]) {
         self.door.mkdir(LEASE).unwrap();
         for name in names {
@@ -43,7 +43,7 @@ fn elsewhere(label: &str) -> Owner {
     Owner { boot_id: label.to_owned(), ..Owner::current(label) }
 }
 
-/// Waits for the lease, whatever others do meanwhile.
+/// Waits for the lease and never cancels the wait.
 fn wait(cx: Context<'_>) -> Result<Lease<'_>, TakeError> {
     take(cx, &mut || false).map(|lease| lease.expect("nothing settles it"))
 }
@@ -53,7 +53,7 @@ fn taken<'a>(result: Result<Lease<'a>, TakeError>) -> Lease<'a> {
 }
 
 #[test]
-fn taken_and_released_leaves_nothing() {
+fn released_lease_leaves_no_files() {
     let bench = Bench::new();
     let me = Owner::current("me");
     let lease = taken(wait(bench.cx(&me)));
@@ -66,9 +66,9 @@ fn taken_and_released_leaves_nothing() {
 }
 
 #[test]
-fn a_waiter_gives_up_and_names_the_holder() {
+fn waiter_times_out_and_names_the_holder() {
     let mut bench = Bench::new();
-    // A holder that takes the lease anew counts as alive; here it is one that stays within the stale limit.
+    // Keep the lease from becoming stale, to simulate a live holder that keeps reacquiring it.
     bench.limits.stale = bench.limits.give_up * 2;
     let (a, b) = (elsewhere("morpheus"), Owner::current("b"));
     let _lease = taken(wait(bench.cx(&a)));
@@ -81,7 +81,7 @@ fn a_waiter_gives_up_and_names_the_holder() {
 }
 
 #[test]
-fn who_has_nothing_left_to_wait_for_leaves_at_once_and_leaves_nothing() {
+fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
     let bench = Bench::new();
     let (a, b) = (elsewhere("a"), elsewhere("b"));
     let lease = taken(wait(bench.cx(&a)));
@@ -93,7 +93,7 @@ fn who_has_nothing_left_to_wait_for_leaves_at_once_and_leaves_nothing() {
 }
 
 #[test]
-fn a_stale_lease_is_taken_away_and_its_holder_is_fenced() {
+fn stale_lease_is_broken_and_its_holder_is_fenced() {
     let bench = Bench::new();
     let (a, b) = (elsewhere("a"), elsewhere("b"));
     let slept = taken(wait(bench.cx(&a)));
@@ -111,7 +111,7 @@ fn a_stale_lease_is_taken_away_and_its_holder_is_fenced() {
 }
 
 #[test]
-fn a_lease_of_a_process_that_is_gone_is_taken_at_once() {
+fn lease_of_a_dead_local_process_is_broken_immediately() {
     let bench = Bench::new();
     let me = Owner::current("me");
     let gone = Owner { pid_start: me.pid_start + 1, ..me.clone() };
@@ -137,7 +137,7 @@ fn a_lease_without_its_nonce_is_free() {
 }
 
 #[test]
-fn a_directory_in_the_lease_hinders_nobody_and_goes_with_it() {
+fn stray_directory_in_the_lease_is_removed_with_it() {
     let bench = Bench::new();
     bench.leave(&["stray.json"]);
     bench.door.mkdir(&join(LEASE, "dir")).unwrap();
@@ -148,21 +148,21 @@ fn a_directory_in_the_lease_hinders_nobody_and_goes_with_it() {
 }
 
 #[test]
-fn what_dead_holders_left_is_swept_once_it_is_old() {
+fn leftovers_of_dead_holders_are_removed_once_old() {
     let (bench, me) = (Bench::new(), Owner::current("me"));
     bench.door.mkdir(&format!("{GONE}a")).unwrap();
     bench.door.write_new(&format!("{GONE}a/file"), b"").unwrap();
     bench.door.write_new(&format!("{PREPARED}b"), b"").unwrap();
     sweep(&bench.cx(&me), None);
     assert_eq!(bench.names("").len(), 2, "too young");
-    // Files bear the real time, which goes on.
+    // File times come from the real clock, which keeps running, so leave a margin.
     bench.clock.advance(bench.limits.stranded * 2);
     sweep(&bench.cx(&me), None);
     assert_eq!(bench.names(""), [""; 0]);
 }
 
 #[test]
-fn a_record_that_cannot_be_read_is_held_until_it_is_stale() {
+fn lease_with_an_unreadable_record_is_held_until_stale() {
     let bench = Bench::new();
     bench.leave(&[&new_nonce()]);
     let me = Owner::current("me");
@@ -172,7 +172,7 @@ fn a_record_that_cannot_be_read_is_held_until_it_is_stale() {
 }
 
 #[test]
-fn a_holder_beyond_its_time_no_longer_stands() {
+fn lease_is_invalid_after_the_hold_time() {
     let bench = Bench::new();
     let me = Owner::current("me");
     let lease = taken(wait(bench.cx(&me)));
@@ -183,7 +183,7 @@ fn a_holder_beyond_its_time_no_longer_stands() {
 }
 
 #[test]
-fn the_record_survives_its_json() {
+fn lease_record_round_trips_through_json() {
     let record = Record { owner: Owner::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
     let text = serde_json::to_string(&record).unwrap();
     assert!(text.starts_with(r#"{"owner":"me","host":"#), "{text}");

@@ -23,7 +23,7 @@ fn missing_and_null_parts_are_empty() {
 }
 
 #[test]
-fn any_other_shape_is_corrupt_and_says_where() {
+fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
     for (text, words) in [
         ("", "not JSON: EOF"),
         ("{\"nodes\":", "not JSON: EOF"),
@@ -48,7 +48,7 @@ fn any_other_shape_is_corrupt_and_says_where() {
 }
 
 #[test]
-fn an_entry_shows_its_ports_and_instance() {
+fn entry_exposes_its_ports_and_instance() {
     let text = r#"{"nodes":{"grove":[{"id":"a","ip":"::1"},
         {"id":"b","metadata":{"health_port":"9","cluster_port":"x","monitor_port":"0","instance":"i"}}]}}"#;
     let entries = parse(text).unwrap().entries(&"grove".parse().unwrap());
@@ -59,14 +59,14 @@ fn an_entry_shows_its_ports_and_instance() {
 }
 
 #[test]
-fn digits_and_order_survive() {
+fn number_digits_and_key_order_survive_a_round_trip() {
     let text =
         "{\n  \"z\": 1.10,\n  \"a\": 12345678901234567890123,\n  \"m\": [\n    1e+5,\n    -0.0\n  ]\n}\n";
     assert_eq!(parse(text).unwrap().render(), text);
 }
 
 #[test]
-fn every_node_is_known_those_taken_out_too() {
+fn every_node_includes_nodes_with_a_tombstone() {
     let text = r#"{"forests": {"grove": {"removed": {"n9": "2026-11-22T20:00:00Z"}}},
         "nodes": {"grove": [{"id": "n1", "ip": "::1"}], "wood": null}}"#;
     let registry = Registry::parse(text.as_bytes()).unwrap();

@@ -21,9 +21,9 @@ fn grown() -> Value {
 }
 
 #[test]
-fn what_another_program_drops_comes_back_and_what_it_wrote_stays() {
+fn repair_restores_dropped_keys_and_keeps_the_other_programs_changes() {
     let copy = parse(&grown());
-    // As NimsForest writes it: the nodes, one of its own among them, and nothing else.
+    // NimsForest writes only the nodes, here including one that it added.
     let cut = parse(
         &json!({"version": 1, "updated_at": "x", "nodes": {"grove": [{"id": "n1", "ip": "::1"}, {"id": "go", "ip": "::9"}]}}),
     );
@@ -38,7 +38,7 @@ fn what_another_program_drops_comes_back_and_what_it_wrote_stays() {
 }
 
 #[test]
-fn an_old_copy_revives_nobody() {
+fn repair_of_a_rollback_does_not_revive_removed_nodes() {
     let older = parse(&json!({
         "version": 1, "revision": "a.9",
         "forests": {"grove": {"id": "grove", "created_at": "t", "next_node": 4, "members": ["n1", "n3"]}},
@@ -51,7 +51,7 @@ fn an_old_copy_revives_nobody() {
 }
 
 #[test]
-fn from_nothing_all_comes_back() {
+fn empty_registry_is_fully_restored_from_the_copy() {
     let copy = parse(&grown());
     for nothing in [json!({}), json!({"version": 1, "updated_at": null, "forests": {}, "nodes": {}})] {
         let whole = parse(&nothing).recalled(&copy).unwrap();
@@ -61,18 +61,18 @@ fn from_nothing_all_comes_back() {
 }
 
 #[test]
-fn what_was_meant_stands() {
+fn repair_does_not_undo_intended_changes() {
     let copy = parse(&grown());
-    // By hand: the tombstone is gone, the revision as it was.
+    // A manual edit removes the tombstone and leaves the revision unchanged.
     let mut edited = grown();
     edited["forests"]["grove"]["removed"] = json!({});
     assert_eq!(parse(&edited).recalled(&copy), None);
-    // Torn down, and another registry.
+    // The forest was torn down, or this is a different registry.
     for revision in ["a.13", "b.1"] {
         let emptied = json!({"version": 1, "revision": revision, "forests": {}, "nodes": {}});
         assert_eq!(parse(&emptied).recalled(&copy), None, "{revision}");
     }
-    // Planted anew: of the old forest nothing comes back.
+    // The forest was planted again, so nothing of the old forest is restored.
     let mut anew = grown();
     anew["revision"] = "a.3".into();
     anew["forests"]["grove"] = json!({"created_at": "later"});
@@ -99,7 +99,7 @@ fn registry() -> impl Strategy<Value = Registry> {
 
 proptest! {
     #[test]
-    fn tombstones_and_numbers_only_grow_and_once_is_enough(found in registry(), copy in registry()) {
+    fn repair_is_idempotent_and_never_drops_tombstones_or_lowers_next_node(found in registry(), copy in registry()) {
         let grove = "grove".parse().unwrap();
         if let Some(next) = found.recalled(&copy) {
             prop_assert_eq!(next.recalled(&copy), None);

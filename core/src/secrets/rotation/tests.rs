@@ -24,7 +24,7 @@ fn advanced(secrets: &Secrets) -> Option<Secrets> {
     secrets.advance_rotation(record(secrets).progress())
 }
 
-/// All stages of a rotation, the rest before it among them.
+/// Returns the record before a rotation and at each of its stages.
 fn stages() -> Vec<Secrets> {
     let first = founded();
     let mut all = vec![first.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap()];
@@ -38,7 +38,7 @@ fn stages() -> Vec<Secrets> {
 }
 
 #[test]
-fn a_rotation_goes_through_its_stages_and_ends_without_the_old() {
+fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
     let all = stages();
     let told: Vec<_> = all.iter().map(|secrets| record(secrets).progress()).collect();
     let at = |stage| Progress { epoch: 1, stage };
@@ -56,7 +56,7 @@ fn a_rotation_goes_through_its_stages_and_ends_without_the_old() {
 }
 
 #[test]
-fn one_rotation_at_a_time_and_none_while_a_node_comes_or_goes() {
+fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
     assert_eq!(begun().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     assert_eq!(Secrets::empty().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     let leaving = founded().begin_leaving(&node("n2"), Timestamp::UNIX_EPOCH).unwrap();
@@ -67,7 +67,7 @@ fn one_rotation_at_a_time_and_none_while_a_node_comes_or_goes() {
 }
 
 #[test]
-fn whoever_is_a_stage_behind_gets_in_and_lets_in() {
+fn servers_one_stage_apart_accept_each_others_routes() {
     let dials = |record: &Record, to: &Record| {
         let (from, to) = (record.in_force(), to.in_force());
         from.accept == to.accept || from.beside == Some(to.accept)
@@ -75,7 +75,7 @@ fn whoever_is_a_stage_behind_gets_in_and_lets_in() {
     let all = stages();
     for pair in all.windows(2) {
         let (behind, ahead) = (record(&pair[0]), record(&pair[1]));
-        // Whoever starts dials, and the others may have stopped trying; but from offered on both do.
+        // A starting server must dial, because the others may have stopped retrying. From `offered` on, both sides can.
         assert!(dials(ahead, behind), "{:?} is not let in by those behind", ahead.progress());
         let knows_the_new =
             behind.progress() != Progress::NONE || ahead.in_force().accept == behind.in_force().accept;
@@ -90,7 +90,7 @@ fn whoever_is_a_stage_behind_gets_in_and_lets_in() {
 }
 
 #[test]
-fn what_is_no_rotation_is_corrupt_and_shows_no_password() {
+fn unknown_stage_is_corrupt_and_debug_hides_the_new_passwords() {
     let text = begun().render();
     let err = Secrets::parse(text.replace("\"offered\"", "\"flying\"").as_bytes()).unwrap_err();
     assert!(err.0.contains("rotation.stage"), "{err}");
@@ -124,10 +124,10 @@ fn change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
-    /// Whoever asks for what and how often: a rotation goes forward by single stages, what is unknown is kept, the text
-    /// reads back, and credentials change only at its end, to those that were offered.
+    /// For any sequence of changes: a rotation advances one stage at a time, unknown keys are preserved, the document
+    /// round-trips, and the credentials change only at the end, to those that were offered.
     #[test]
-    fn changes_in_any_order_keep_the_promises(changes in proptest::collection::vec(change(), 0..40), note in "[a-z]{3,9}") {
+    fn rotation_invariants_hold_for_any_sequence_of_changes(changes in proptest::collection::vec(change(), 0..40), note in "[a-z]{3,9}") {
         let mut text: Value = serde_json::from_str(&founded().render()).unwrap();
         text["of_a_newer_program"] = note.clone().into();
         text["route"]["hint"] = note.clone().into();

@@ -1,8 +1,8 @@
-//! The user that the servers run as where it is another than the agent's: found in /etc/passwd, given its store, and
-//! asked after whether it gets to what it needs.
+//! The service user: the account that the servers run as when it differs from the agent's. This module finds the user
+//! in `/etc/passwd`, transfers ownership of the store to it, and checks that it can reach the paths it needs.
 //!
-//! A store is walked by descriptors, never by paths: what lies in it was written by that very user, who must not come
-//! by a file of others through a link.
+//! The store is traversed by file descriptor, never by path. The service user controls its contents and must not be
+//! able to gain ownership of another user's file through a link.
 
 use std::fs::Metadata;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,17 +16,17 @@ use rustix::io::Errno;
 
 use crate::fault::Fault;
 
-/// The user that `install` makes.
+/// Name of the service user that `install` creates.
 pub const SERVERS: &str = "nimsforest";
 
-/// What a server makes in the directory that it is given.
+/// Subdirectory that a server creates inside its configured store directory.
 const STORE: &str = "jetstream";
 const PASSWD: &str = "/etc/passwd";
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-/// Far deeper than any store.
+/// Recursion limit, far deeper than any real store.
 const DEEPEST: u32 = 32;
 
-/// A user of this machine.
+/// A local user account, as listed in `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
     pub name: String,
@@ -36,10 +36,10 @@ pub struct Account {
 }
 
 impl Account {
-    /// The user `name`; `None`: none is named, or it is the one that runs this process.
+    /// Looks up the user `name`. Returns `None` if no name is given or this process already runs as that user.
     ///
     /// # Errors
-    /// `engine_user` where there is no such user, or this process may not start programs as another one.
+    /// Fails with `engine_user` if the user does not exist or this process may not start programs as another user.
     pub fn of(name: Option<&str>) -> Result<Option<Self>, Fault> {
         let Some(name) = name else { return Ok(None) };
         let fault = |message: String| Fault::new(Reason::EngineUser, message);
@@ -56,10 +56,10 @@ impl Account {
         }
     }
 
-    /// Can it get to `path`? It need not be there.
+    /// Checks that the user can traverse every directory leading to `path`. The path itself need not exist.
     ///
     /// # Errors
-    /// `engine_user` with the directory that it cannot enter.
+    /// Fails with `engine_user`, naming the outermost directory that the user cannot enter.
     pub fn reach(&self, path: &Path) -> Result<(), Fault> {
         let closed = self.closed(path);
         let Some(dir) = closed.first().map(|dir| dir.display()) else { return Ok(()) };
@@ -67,7 +67,7 @@ impl Account {
         Err(Fault::new(Reason::EngineUser, message).advise(format!("chmod o+x {dir}")))
     }
 
-    /// The directories on the way to `path` that it cannot enter, the outermost first.
+    /// Returns the ancestors of `path` that the user cannot enter, outermost first.
     pub fn closed(&self, path: &Path) -> Vec<PathBuf> {
         let enters = |dir: &Metadata| {
             let bit = match (dir.uid() == self.uid, dir.gid() == self.gid) {
@@ -84,15 +84,16 @@ impl Account {
         dirs
     }
 
-    /// Gives it the directory `dir`, and of what is in it JetStream's store, whole; nothing else is a server's.
+    /// Makes the user the owner of `dir` and, recursively, of the JetStream store inside it. Other entries are left
+    /// alone.
     ///
     /// # Errors
-    /// `engine_user` with what cannot be given.
+    /// Fails with `engine_user` if ownership cannot be changed.
     pub fn give(&self, dir: &Path) -> Result<(), Fault> {
         let given = rustix::fs::openat(CWD, dir, DIRECTORY, Mode::empty()).and_then(|top| {
             let found = rustix::fs::fstat(&top)?;
-            // What was not its own so far holds no trap of its making. Owned last: a walk that was cut short is
-            // begun again as one of that kind.
+            // The user cannot have planted links in a directory that it does not own yet. The top directory changes
+            // owner last, so that an interrupted run is repeated under the same assumption.
             let strange = found.st_uid != self.uid;
             let flags = if strange { DIRECTORY } else { DIRECTORY | OFlags::NOFOLLOW };
             match rustix::fs::openat(&top, STORE, flags, Mode::empty()) {
@@ -100,7 +101,7 @@ impl Account {
                     self.give_all(&store, strange, DEEPEST)?;
                     self.take(&store, &rustix::fs::fstat(&store)?)?;
                 }
-                // None yet, or a link that was followed once.
+                // There is no store yet, or it is a symlink, which is followed only on the first run.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(err) => return Err(err),
             }
@@ -123,7 +124,7 @@ impl Account {
             if matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
-            // Held by a descriptor first, and then judged: nobody can put another thing in its place meanwhile.
+            // Open the entry before inspecting it, so that it cannot be swapped between the check and the chown.
             let held = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let held = match rustix::fs::openat(dir, name, held, Mode::empty()) {
                 Err(Errno::NOENT) => continue,
@@ -136,7 +137,7 @@ impl Account {
                     self.give_all(&inner, strange, depth - 1)?;
                     self.take(&held, &found)?;
                 }
-                // Another name of it may be a file of others, as far as one can make such links.
+                // A file with several links may be a hard link that the user made to someone else's file.
                 FileType::RegularFile if strange || found.st_nlink == 1 => self.take(&held, &found)?,
                 _ => {}
             }
@@ -153,7 +154,7 @@ impl Account {
     }
 }
 
-/// The user `name` in the text of /etc/passwd.
+/// Finds the user `name` in the contents of `/etc/passwd`.
 fn find(users: &str, name: &str) -> Option<Account> {
     users.lines().find_map(|line| {
         let fields: Vec<_> = line.split(':').collect();
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn found_by_its_whole_name() {
+    fn user_lookup_matches_the_whole_name() {
         let users = "root:x:0:0:root:/root:/bin/sh\nnimsforest2:x:7:7::/:\nbroken\n\
                      nimsforest:x:998:997:NATS:/var/lib/nimsforest/home:/usr/sbin/nologin\n";
         let found = find(users, SERVERS).unwrap();
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_looked_for_where_none_is_named_or_it_is_the_caller() {
+    fn lookup_returns_none_for_no_name_or_current_user_and_fails_for_unknown_user() {
         assert_eq!(Account::of(None), Ok(None));
         let fault = Account::of(Some("no-such-user")).unwrap_err();
         assert_eq!(fault.reason, Reason::EngineUser);
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_directory_on_the_way_is_named_with_what_opens_it() {
+    fn inaccessible_ancestor_is_reported_with_a_chmod_remedy() {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         let closed = dir.path().join("closed");
@@ -212,9 +213,9 @@ mod tests {
         assert_eq!(owner.reach(&closed.join("in/server")), Ok(()));
     }
 
-    /// Needs root, which the tests of mounts need too.
+    /// Needs root, like the mount tests.
     #[test]
-    fn a_store_is_given_whole_and_nothing_beside_it() {
+    fn chown_covers_the_whole_store_but_not_link_targets_or_other_files() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -236,7 +237,7 @@ mod tests {
         assert_eq!(owner(&secret), 0, "by a symbolic link");
         assert_eq!(owner(&store.join("other")), 0, "not a server's");
 
-        // From now on that user could have made what is there.
+        // From here on the user owns the store and could have created any link in it.
         fs::hard_link(&secret, store.join("jetstream/hard")).unwrap();
         fs::write(store.join("jetstream/restored"), "").unwrap();
         user.give(&store).unwrap();

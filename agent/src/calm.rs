@@ -1,16 +1,16 @@
-//! How often a node is looked at in which nothing has happened for long. What changes tells by itself: its children, the
-//! registry and the secrets, what a person asks for. Looks only find what nobody tells of.
+//! Poll schedule: polls less often once the node has been idle for a while. Changes to child processes, the registry,
+//! the secrets and operator requests all trigger a pass directly, so polling only has to find changes that produce no
+//! event.
 
 use std::time::{Duration, Instant};
 
-/// So long nothing has to have happened.
+/// Time without activity after which the node counts as idle.
 const SETTLED: Duration = Duration::from_secs(30);
-/// From then on a node is looked at so many times more seldom than `poll_interval` says, but for that not more seldom than
-/// this.
+/// Factor by which an idle node stretches `poll_interval`. The constant below caps the stretched interval.
 const TIMES: u32 = 5;
 const AT_REST: Duration = Duration::from_secs(5);
 
-/// Since when nothing has happened, and when the node was looked at last.
+/// Tracks the time of the last activity and of the last poll.
 #[derive(Debug, Clone, Copy)]
 pub struct Calm {
     since: Instant,
@@ -18,32 +18,32 @@ pub struct Calm {
 }
 
 impl Calm {
-    /// Something has happened just now.
+    /// Creates a tracker whose last activity is `now`.
     pub fn new(now: Instant) -> Self {
         Self { since: now, looked: None }
     }
 
-    /// Something happens.
+    /// Records activity at `now`, which ends the idle period.
     pub fn ends(&mut self, now: Instant) {
         self.since = now;
     }
 
-    /// Has it lasted for long?
+    /// Returns whether there has been no activity for long enough to count as idle.
     pub fn is_settled(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.since) >= SETTLED
     }
 
-    /// Asked once every `usual`: is a look due `now`? That is taken for looked at, then.
+    /// Returns whether a poll is due at `now` and, if so, records it as done. The caller calls this once every `usual`.
     pub fn is_due(&mut self, usual: Duration, now: Instant) -> bool {
         let interval = if self.is_settled(now) { at_rest(usual) } else { usual };
-        // Nobody asks at the very moment.
+        // Allow half an interval of slack, because timer ticks are not exact.
         let is_due = self.looked.is_none_or(|looked| now + usual / 2 >= looked + interval);
         self.looked = if is_due { Some(now) } else { self.looked };
         is_due
     }
 }
 
-/// How long after one look the next is due in a node at rest, where that is `usual` as a rule.
+/// Returns the poll interval of an idle node whose normal interval is `usual`. It is never shorter than `usual`.
 pub fn at_rest(usual: Duration) -> Duration {
     usual.max(AT_REST.min(usual.saturating_mul(TIMES)))
 }
@@ -55,7 +55,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn who_wants_it_seldom_has_it_so() {
+    fn idle_interval_is_capped_but_never_shorter_than_the_configured_one() {
         assert_eq!(at_rest(SECOND), AT_REST);
         assert_eq!(at_rest(SECOND / 2), SECOND * 5 / 2);
         assert_eq!(at_rest(SECOND * 5), SECOND * 5);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn most_looks_are_left_out_until_something_happens() {
+    fn idle_node_skips_most_polls_until_there_is_activity() {
         let begun = Instant::now();
         let mut calm = Calm::new(begun);
         let due: Vec<u32> = (0..60)

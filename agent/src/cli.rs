@@ -1,4 +1,4 @@
-//! The command line: what can be asked, and nothing else.
+//! Definition of the command line: subcommands and their arguments. The commands are implemented elsewhere.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -172,12 +172,12 @@ pub struct Newer {
 }
 
 impl Newer {
-    /// The agent that is to run.
+    /// Returns the URL and digest of the new agent binary, if one was given.
     pub fn agent(&self) -> Option<Download> {
         Some(Download { url: self.agent.clone()?, sha256: self.agent_sha256? })
     }
 
-    /// The engine that is to run.
+    /// Returns the URL and digest of the new engine binary, if one was given.
     pub fn engine(&self) -> Option<Download> {
         Some(Download { url: self.engine.clone()?, sha256: self.engine_sha256? })
     }
@@ -214,7 +214,7 @@ impl Command {
         !matches!(self, Self::Check(_) | Self::Status { .. } | Self::Register { dry_run: true, .. })
     }
 
-    /// The options that this command shares with all others.
+    /// Returns the options that all commands share.
     pub fn common(&self) -> &Common {
         match self {
             Self::Run(common)
@@ -245,12 +245,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn cli_definition_passes_clap_assertions() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_newer_program_is_named_with_its_digest() {
+    fn upgrade_requires_a_supported_url_together_with_a_valid_digest() {
         let newer = |more: &[&str]| match Cli::try_parse_from([&["forest-agent", "upgrade"], more].concat()) {
             Ok(Cli { command: Command::Upgrade { newer, .. } }) => Ok(newer.engine()),
             Ok(_) => Ok(None),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_a_duration() {
+    fn wait_option_parses_durations_and_plain_seconds() {
         let wait = |text: &str| match Cli::try_parse_from(["forest-agent", "status", "--wait", text]) {
             Ok(Cli { command: Command::Status { wait, .. } }) => wait,
             _ => None,

@@ -1,5 +1,5 @@
-//! What a shell is told that completes a command line of the agent. The script of `forest-agent completions` asks for it
-//! through the environment.
+//! Shell completion. The script printed by `forest-agent completions` calls back into this program and requests
+//! completions through an environment variable.
 
 use std::process::ExitCode;
 
@@ -9,10 +9,10 @@ use clap_complete::{CompleteEnv, Shell};
 
 use crate::cli::Cli;
 
-/// The variable by which the script asks.
+/// Environment variable that marks a completion request.
 const ASKS: &str = "COMPLETE";
 
-/// The script that makes `shell` ask this program.
+/// Returns the script that registers this program as its own completer in `shell`.
 pub fn script(shell: Shell) -> String {
     let (mut script, name) = (Vec::new(), "forest-agent");
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
@@ -22,14 +22,14 @@ pub fn script(shell: Shell) -> String {
     String::from_utf8_lossy(&script).trim().to_owned()
 }
 
-/// Answers a shell that asks; `None`: none does.
+/// Handles a completion request and returns the exit code. Returns `None` if this invocation is not such a request.
 pub fn answer() -> Option<ExitCode> {
     let here = std::env::current_dir().ok();
     let asked = CompleteEnv::with_factory(Cli::command).var(ASKS);
     match asked.try_complete(std::env::args_os(), here.as_deref()) {
         Ok(answered) => answered.then_some(ExitCode::SUCCESS),
         Err(err) => {
-            // Whoever completes a line shows no error.
+            // If printing the error fails, there is nowhere else to report it.
             let _ = err.print();
             Some(ExitCode::FAILURE)
         }

@@ -1,24 +1,24 @@
-//! What a step or a check reports when it is not well: a stable code and a sentence.
+//! The error type of steps and health checks: a stable reason code and a message.
 
 pub use forest_core::error::{chain, innermost};
 use forest_core::reason::Reason;
 use forest_core::version::UnsupportedVersion;
 
-/// What helps who lacks the right to do what was asked.
+/// Remedy for errors caused by missing privileges.
 pub const SUDO: &str = "run with sudo";
 
-/// A failure with a stable code. `Display` is the sentence alone: it names the thing, what was tried and what
-/// came of it; the code travels beside it.
+/// A failure with a stable reason code. `Display` prints only the message, which states what was attempted, on what,
+/// and with what result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Fault {
     pub reason: Reason,
-    /// A sentence for a person, a lowercase fragment without a full stop; never a secret.
+    /// Message for the operator: a lowercase fragment without a full stop. It never contains a secret.
     pub message: String,
-    /// What a person can do about this very one; `None`: what the reason says is enough.
+    /// Remedy specific to this fault. With `None`, the reason's default remedy applies.
     pub advice: Option<String>,
-    /// What strangers read in place of the message: no path, no host, no user, no line of a log. `None`: what the
-    /// reason means.
+    /// Message shown to untrusted callers. It contains no path, host, user or log line. With `None`, they see the
+    /// reason's generic description.
     pub public: Option<String>,
 }
 
@@ -27,26 +27,26 @@ impl Fault {
         Self { reason, message: message.into(), advice: None, public: None }
     }
 
-    /// The same fault, with what a person can do about this very one.
+    /// Sets a remedy specific to this fault.
     pub fn advise(mut self, advice: impl Into<String>) -> Self {
         self.advice = Some(advice.into());
         self
     }
 
-    /// The same fault, of which strangers get to read `public` instead of the message.
+    /// Sets the text that untrusted callers see instead of the message.
     pub fn withhold(mut self, public: impl Into<String>) -> Self {
-        // A remedy follows, in the same sentence.
+        // Drop the full stop, because a remedy is appended to the same sentence.
         self.public = Some(public.into().trim_end_matches('.').to_owned());
         self
     }
 
-    /// The same fault, whose message names nothing but nodes: strangers may read it.
+    /// Marks the message as safe for untrusted callers. Use this only if it identifies nothing but nodes.
     pub fn open(self) -> Self {
         let message = self.message.clone();
         self.withhold(message)
     }
 
-    /// The message as strangers may have it.
+    /// Returns the message to show to untrusted callers.
     pub fn for_strangers(&self) -> &str {
         self.public.as_deref().unwrap_or(self.reason.meaning().trim().trim_end_matches('.'))
     }

@@ -1,7 +1,7 @@
-//! Files that are there whole or not at all: written beside their place, synced, then renamed into it.
+//! Atomic file writes: the data goes to a temporary file in the same directory, which is synced and renamed into place.
 //!
-//! A power cut or a kill at any instruction leaves the old file or the new one; a temporary file that was left
-//! behind is cleared away by the next writer of the same file, once its own writer is gone.
+//! A power cut or a kill at any point leaves either the old file or the new one. The next writer of the same file
+//! removes leftover temporary files whose process has exited.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,24 +13,24 @@ use forest_core::registry::Owner;
 use forest_core::secret::Secret;
 use tempfile::NamedTempFile;
 
-/// This process, as the names of its temporary files tell.
+/// Identity of this process, which is embedded in the names of its temporary files.
 static WRITER: LazyLock<Owner> = LazyLock::new(|| Owner::current("files"));
 
-/// What changes whenever a file is replaced or written to: device, inode, time of change in ns.
+/// Device, inode and ctime in nanoseconds. The value changes whenever a file is replaced or modified.
 pub type FileIdentity = (u64, u64, i128);
 
-/// Which file lies at `path`, if one does.
+/// Returns the identity of the file at `path`, or `None` if its metadata cannot be read.
 pub fn identity(path: &Path) -> Option<FileIdentity> {
     fs::metadata(path).ok().as_ref().map(identity_of)
 }
 
-/// The same of a file that was looked at already.
+/// Returns the identity of a file from its metadata.
 pub fn identity_of(meta: &fs::Metadata) -> FileIdentity {
     let changed = i128::from(meta.ctime()) * 1_000_000_000 + i128::from(meta.ctime_nsec());
     (meta.dev(), meta.ino(), changed)
 }
 
-/// A step of writing a file that failed.
+/// A failed file operation, with the action and the path.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}", path.display())]
 pub struct FileError {
@@ -44,7 +44,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileEr
     move |source| FileError { action, path, source }
 }
 
-/// A file being written beside its place. Dropped without [`Pending::commit`], nothing of it remains.
+/// A temporary file that will replace its target. Dropping it without [`Pending::commit`] deletes it.
 #[derive(Debug)]
 pub struct Pending {
     file: NamedTempFile,
@@ -54,11 +54,11 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Begins a file that will stand at `target` with the permission bits `mode`. Until then only the owner can
-    /// read it.
+    /// Creates a temporary file that will become `target` with the permission bits `mode`. Until then only the owner
+    /// can read it.
     ///
     /// # Errors
-    /// The directory is missing or cannot be written.
+    /// Fails if the directory is missing or not writable.
     pub fn create(target: &Path, mode: u32) -> Result<Self, FileError> {
         let name = target.file_name().unwrap_or_default().to_string_lossy();
         let dir = directory_of(target);
@@ -77,15 +77,16 @@ impl Pending {
     /// Appends `bytes`.
     ///
     /// # Errors
-    /// The file system is full or ill.
+    /// Fails if the file system is full or reports an I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         self.file.as_file_mut().write_all(bytes).map_err(failed("write", self.file.path()))
     }
 
-    /// Puts the file in its place; when this returns, it survives a power cut.
+    /// Renames the file into place. Once this returns, the file survives a power cut.
     ///
     /// # Errors
-    /// The file system is full or ill; the old file still stands, unless only the directory's sync failed.
+    /// Fails if the file system is full or reports an I/O error. The old file is then unchanged, unless only the final
+    /// sync of the directory failed.
     pub fn commit(self) -> Result<(), FileError> {
         self.file.as_file().sync_all().map_err(failed("sync", self.file.path()))?;
         let target = self.place()?;
@@ -106,14 +107,14 @@ impl Pending {
     }
 }
 
-/// Writes `bytes` to `target` with the permission bits `mode`.
+/// Writes `bytes` to `target` atomically and durably, with the permission bits `mode`.
 pub fn put(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut pending = Pending::create(target, mode)?;
     pending.write(bytes)?;
     pending.commit()
 }
 
-/// Writes `bytes` to `target` for its owner, and for the group `group` to read.
+/// Writes `bytes` to `target` atomically and durably, with mode 0640 and the group id `group`.
 pub fn put_for_group(target: &Path, bytes: &[u8], group: u32) -> Result<(), FileError> {
     let mut pending = Pending::create(target, 0o640)?;
     pending.group = Some(group);
@@ -121,25 +122,26 @@ pub fn put_for_group(target: &Path, bytes: &[u8], group: u32) -> Result<(), File
     pending.commit()
 }
 
-/// The same, whole for every reader, but not durable: for what is written often and costs nothing to lose. After
-/// a power cut the file may be the old one, or empty.
+/// Writes `bytes` to `target` atomically but without syncing. This is for data that changes often and is cheap to lose.
+/// After a power cut the file may have its old contents or be empty.
 pub fn put_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut pending = Pending::create(target, mode)?;
     pending.write(bytes)?;
     pending.place().map(drop)
 }
 
-/// The text of a file that nobody but its owner can read: what does not fit into `most` bytes is cut.
+/// Reads a text file that only its owner may access, truncated to `most` bytes.
 ///
 /// # Errors
-/// What is wrong with it, in words that follow its name, with the command that helps; never anything of the text.
+/// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others. The error is a
+/// phrase to append to the file's name and never includes its contents.
 pub fn private_text(path: &Path, most: usize) -> Result<Secret, String> {
     let failed = |err: io::Error| match err.kind() {
         io::ErrorKind::NotFound => "is missing".to_owned(),
         io::ErrorKind::InvalidData => "does not hold UTF-8 text".to_owned(),
         _ => format!("cannot be read: {err}"),
     };
-    // Without waiting: opening a FIFO would block.
+    // Open with `O_NONBLOCK`, because opening a FIFO would otherwise block.
     let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
     let file = File::options().read(true).custom_flags(nonblock).open(path).map_err(failed)?;
     let meta = file.metadata().map_err(failed)?;
@@ -153,22 +155,23 @@ pub fn private_text(path: &Path, most: usize) -> Result<Secret, String> {
     Secret::read(&file, most).map_err(failed)
 }
 
-/// Makes `path` and its parents, mode 0700 where they are new.
+/// Creates `path` and its parents. New directories get mode 0700.
 pub fn private_dir(path: &Path) -> Result<(), FileError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(failed("create the directory", path))
 }
 
-/// The same for a directory whose files this process believes, and runs its children by: see [`check_own`].
+/// Creates a private directory and verifies it with [`check_own`]. This is for directories whose files the agent trusts
+/// and starts its children from.
 pub fn own_dir(path: &Path) -> Result<(), FileError> {
     private_dir(path)?;
     check_own(path)
 }
 
-/// Is a directory, if it is there, ours or root's, and can nobody else write in it?
+/// Checks that the directory, if it exists, belongs to this user or root and is not writable by anyone else.
 ///
 /// # Errors
-/// The path, and the command that helps.
+/// Fails otherwise. The error names the path and the command that fixes it.
 pub fn check_own(path: &Path) -> Result<(), FileError> {
     let Ok(meta) = fs::metadata(path) else { return Ok(()) };
     let (me, owner, mode) = (rustix::process::geteuid().as_raw(), meta.uid(), meta.mode() & 0o7777);
@@ -185,7 +188,8 @@ pub fn check_own(path: &Path) -> Result<(), FileError> {
     Err(failed("use", path)(io::Error::other(problem)))
 }
 
-/// Lets everybody pass through `path`, to what is opened to them by itself. Nobody else sees what is in it.
+/// Adds search permission for everyone to `path`. Other users can then reach entries that they have access to, but gain
+/// no right to list the directory.
 pub fn open_passage(path: &Path) -> Result<(), FileError> {
     let failed = || failed("set the mode of", path);
     let mode = fs::metadata(path).map_err(failed())?.permissions().mode() & 0o7777;
@@ -195,13 +199,13 @@ pub fn open_passage(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Makes the directory that is to hold `target`, and its parents: a bare machine has none for our programs. Where they
-/// are new everybody may enter them, whatever the umask: programs are for others to run, too.
+/// Creates the parent directories of `target`, which a fresh host does not have for our binaries. New directories get
+/// mode 0755 regardless of the umask, because other users must be able to run the binaries.
 pub fn parent_dir(target: &Path) -> Result<(), FileError> {
     open_dir(directory_of(target))
 }
 
-/// Makes `dir` and its parents, mode 0755 where they are new.
+/// Creates `dir` and its parents. New directories get mode 0755.
 pub fn open_dir(dir: &Path) -> Result<(), FileError> {
     let new: Vec<_> =
         dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
@@ -220,7 +224,7 @@ fn directory_of(target: &Path) -> &Path {
     }
 }
 
-/// Removes temporary files of `name` whose writers are gone: their pid is nobody's, or another process's by now.
+/// Removes temporary files of `name` whose writer has exited, which means that its pid is unused or has been reused.
 fn clear_stranded(dir: &Path, name: &str) {
     let prefix = format!(".{name}.");
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -232,7 +236,8 @@ fn clear_stranded(dir: &Path, name: &str) {
     }
 }
 
-/// The process named by `PID-START-RANDOM.tmp`. One of an earlier boot is taken for one of this, and is none.
+/// Parses the writer from `PID-START-RANDOM.tmp`. The name has no boot id, so the current boot is assumed. A writer
+/// from an earlier boot then matches no running process.
 fn writer_of(name: &str) -> Option<Owner> {
     let (pid, rest) = name.strip_suffix(".tmp")?.split_once('-')?;
     let (start, _) = rest.split_once('-')?;
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_file_leaves_nothing_and_a_stranded_one_is_cleared() {
+    fn dropped_and_orphaned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         let (pid, start) = (WRITER.pid, WRITER.pid_start);
@@ -278,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn two_writers_of_one_process_leave_each_other_alone() {
+    fn two_writers_in_one_process_do_not_interfere() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         let mut first = Pending::create(&path, 0o600).unwrap();
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_others_can_change_is_refused_with_the_command_that_helps() {
+    fn directory_that_others_can_modify_is_rejected_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         assert_eq!(check_own(&path).map_err(|err| err.to_string()), Ok(()), "it is to be made yet");
@@ -304,7 +309,7 @@ mod tests {
             assert!(refused.is_ok() || refused.unwrap_err().contains("chmod go-w /"));
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
-        // Only root can give it away.
+        // Only root can change the owner.
         if std::os::unix::fs::chown(&path, Some(4711), None).is_ok() {
             let refused = own_dir(&path).unwrap_err();
             assert!(refused.source.to_string().contains("another user (4711)"), "{refused:?}");

@@ -1,15 +1,15 @@
-//! Follows the registry and the forest's secrets, so that what another node or the laptop wrote is acted on within
-//! a second or two, not only when the next pass is due.
+//! Registry watcher: detects changes that another node or the CLI makes to the registry or the forest's secrets, so
+//! that the agent reacts within a second or two instead of at the next pass.
 //!
-//! By notify's PollWatcher, which looks again and again: no notification of the kernel tells of a change that another
-//! client of a CIFS share made. It looks at the time of a file and opens nothing, so that it hangs at nothing that
-//! somebody put in a file's place. The watcher knows whole seconds alone, so the finer time is compared beside it; and for
-//! a server that has none there is a second hint, once the second of a change is over.
+//! It uses notify's `PollWatcher`, because the kernel sends no notification for changes made by another client of a
+//! CIFS share. It only reads timestamps and never opens a file, so a FIFO or similar in a file's place cannot block it.
+//! `PollWatcher` has a resolution of one second, so this module also compares the finer timestamp. For file servers
+//! without sub-second timestamps it sends a second notification once the second of the change has passed.
 //!
-//! What it hears is a hint and nothing more: a pass looks for itself, through a directory that was verified, and without
-//! any hint it finds the same, on a quiet share within a minute. So it may watch by path, also where nothing is mounted. It watches these two
-//! files alone and never lists their directory, where others may put thousands. On a quiet share it asks for the time of
-//! that directory in their place, which every lease changes: one question instead of three.
+//! Notifications are only hints. A pass reads the files itself through a verified directory, and finds the same changes
+//! without a hint (within a minute on an idle share). Watching by path is therefore safe, even if nothing is mounted.
+//! The directory is never listed, because others may put thousands of files in it. On an idle share only the
+//! directory's timestamp is polled, which every lease changes. That takes one request instead of three.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,58 +25,58 @@ use tokio::sync::{mpsc, watch};
 use crate::files::{FileIdentity, identity, identity_of};
 use crate::settings::Settings;
 
-/// One change is mostly followed by more: for so long after it the files are looked at often.
+/// Duration of fast polling after a change, because one change is usually followed by more.
 const BUSY: Duration = Duration::from_secs(10);
-/// On a quiet share a file that somebody wrote in place, without the lease, is found after so long.
+/// Maximum time to detect a file that was modified in place, without the lease, on an idle share.
 const IN_PLACE: Duration = Duration::from_secs(30);
 
-/// The pauses between two looks.
+/// Polling intervals.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     busy: Duration,
     quiet: Duration,
-    /// So long the directory's time stands for those of the files.
+    /// Maximum time for which polling the directory's timestamp replaces polling the files.
     by_directory: Duration,
 }
 
 const ON_A_DISK: Pace =
     Pace { busy: Duration::from_millis(25), quiet: Duration::from_secs(1), by_directory: Duration::ZERO };
-/// The kernel asks a share's server once a second at most, however often it is asked itself.
+/// The kernel queries the file server at most once a second, however often we poll.
 const ON_A_SHARE: Pace =
     Pace { busy: Duration::from_millis(250), quiet: Duration::from_secs(2), by_directory: IN_PLACE };
 
-/// After this the second in which a file was written is over, on a server whose clock runs like ours.
+/// Delay after which the second of a write has certainly passed, provided the server's clock runs at our rate.
 const SECOND: Duration = Duration::from_millis(1100);
 
-/// Who follows. Dropped, it ends, or, where it hangs in a read, as soon as that comes back.
+/// Handle of the watcher thread. Dropping it stops the thread, once any blocked read has returned.
 #[derive(Debug)]
 pub struct Follower {
     _until_dropped: thread_mpsc::Sender<()>,
 }
 
-/// What is heard.
+/// Receiver of change notifications.
 #[derive(Debug)]
 pub struct Changes {
     hints: mpsc::Receiver<()>,
-    /// Until when the next look is to have ended.
+    /// Deadline by which the next poll should have completed.
     due: watch::Receiver<Instant>,
 }
 
 impl Changes {
-    /// Waits until something changed; `None`: nobody follows any more. Cancel safe.
+    /// Waits for a change. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
         self.hints.recv().await
     }
 
-    /// Would a change be heard of? Not while a look hangs, or the directory cannot be asked.
+    /// Returns whether a change would be detected. This is `false` while a poll hangs or the directory is inaccessible.
     pub fn are_heard(&self, now: Instant) -> bool {
         now < *self.due.borrow()
     }
 }
 
 impl Follower {
-    /// Begins, in a thread of its own, which may hang on the share for as long as that likes. Whoever listens is
-    /// told that something changed, never what.
+    /// Starts the watcher on its own thread, which may block on the share indefinitely. Notifications do not identify
+    /// the file that changed.
     pub fn start(settings: &Settings) -> io::Result<(Self, Changes)> {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         let files = [settings.registry.clone(), dir.join(secrets::files(&settings.forest).file)];
@@ -117,7 +117,7 @@ fn follow(
         let has_changed = changes.try_iter().count() > 0;
         let is_over = again.is_some_and(|again| again <= Instant::now());
         if has_changed || is_over {
-            // A channel that is full tells already.
+            // A full channel means that a notification is already pending.
             let _ = teller.try_send(());
             again = has_changed.then(|| Instant::now() + SECOND);
         }
@@ -131,12 +131,12 @@ fn follow(
     }
 }
 
-/// Files that are looked at, each while it is one.
+/// The watched paths. Each is watched only while it is a regular file.
 struct Watched {
     files: [PathBuf; 2],
-    /// Which they were at the last look.
+    /// Identities of the files at the last poll.
     known: [Option<FileIdentity>; 2],
-    /// Told by the watcher: one that is gone at that moment is not watched.
+    /// Paths reported by the watcher's initial scan. A file that is missing at that moment is not watched.
     found: Arc<Mutex<BTreeSet<PathBuf>>>,
     changed: thread_mpsc::Sender<()>,
     watcher: PollWatcher,
@@ -146,7 +146,7 @@ impl Watched {
     fn new(files: [PathBuf; 2], changed: thread_mpsc::Sender<()>) -> Option<Self> {
         let found = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
         let (seen, told) = (Arc::clone(&found), changed.clone());
-        // A file that cannot be looked at is the pass's to complain of.
+        // Errors count as changes. The next pass reports a file that cannot be read.
         let heard = move |_: notify::Result<Event>| {
             let _ = told.send(());
         };
@@ -162,8 +162,8 @@ impl Watched {
         }
     }
 
-    /// Looks at them. That one came, went, or became something else is told here: a directory would be read by the watcher,
-    /// and what is not there cannot be watched.
+    /// Polls the files. Creation, deletion and a change of file type are detected here, because `PollWatcher` would
+    /// list a directory and cannot watch a missing path.
     fn look(&mut self) {
         let mut is_any_watched = false;
         for (file, known) in self.files.iter().zip(&mut self.known) {
@@ -203,10 +203,11 @@ mod tests {
 
     use super::*;
 
-    /// Changes something, again where it fell into the moment in which the watching began, until that is heard of.
+    /// Applies `change` until it is detected. It repeats because a change made while the watch is starting can be
+    /// missed.
     async fn heard(changes: &mut Changes, change: impl Fn(&str)) {
         for number in 10..70 {
-            // Of the same length, and mostly within the same second.
+            // The new contents have the same length and are usually written within the same second.
             change(&number.to_string());
             if tokio::time::timeout(Duration::from_secs(1), changes.next()).await.is_ok() {
                 return;
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_changes_and_is_replaced_is_heard_of() {
+    async fn watcher_detects_created_modified_and_replaced_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
         let (_follower, mut changes) = Follower::of(dir.path().to_owned(), files.clone(), ON_A_DISK).unwrap();
@@ -229,7 +230,7 @@ mod tests {
                 fs::rename(&new, file).unwrap();
             })
             .await;
-            // Whatever comes in its place is heard of, and holds up nothing.
+            // A FIFO in the file's place is detected and does not block the watcher.
             heard(&mut changes, |_| {
                 fs::remove_file(file).unwrap();
                 mknodat(CWD, file, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_relies_on_hints_of_a_directory_that_cannot_be_asked() {
+    async fn watcher_is_reported_unreliable_while_its_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
         let (_follower, mut changes) =

@@ -1,5 +1,5 @@
-//! What changed on this node, kept over restarts: `state_dir/events.json`. Written soon after a change, and not synced: a
-//! power cut may cost the last of it.
+//! Event log: persists the node's events across restarts in `state_dir/events.json`. The file is written shortly after
+//! a change and is not synced, so a power cut may lose the latest events.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::fault::chain;
 use crate::files::put_unsynced;
 use crate::node::{EventRecord, Events, Snapshot};
 
-/// Its name in `state_dir`.
+/// Name of the file in `state_dir`.
 pub const FILE_NAME: &str = "events.json";
-/// Changes come in crowds: they are written together.
+/// Delay before writing, so that a burst of events is written once.
 const CROWD: Duration = Duration::from_secs(2);
 
-/// What an earlier life has kept; nothing where that cannot be read.
+/// Loads the events of previous runs. Returns an empty log if the file is missing or damaged.
 #[must_use]
 pub fn kept(state_dir: &Path) -> Events {
     let text = std::fs::read(state_dir.join(FILE_NAME));
@@ -26,7 +26,7 @@ pub fn kept(state_dir: &Path) -> Events {
     all.unwrap_or_default().into()
 }
 
-/// Keeps what changes until `stop`, and what has changed by then.
+/// Persists the events whenever they change, until `stop` is cancelled. Pending events are written before returning.
 pub async fn keep(
     state_dir: PathBuf,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_read_is_begun_anew() {
+    fn missing_or_damaged_event_file_loads_as_empty() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(kept(dir.path()), Events::default());
         for text in ["", "[{", "{}", "[1]"] {

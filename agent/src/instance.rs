@@ -1,7 +1,7 @@
-//! What an installation is known by: a random id in `<state_dir>/instance`, made once.
+//! Instance id: a random id that identifies this installation, created once in `<state_dir>/instance`.
 //!
-//! The path of a state directory is the same in every container of one host, and a machine-id may be missing or
-//! that of an image. This id is neither: it tells which processes are this installation's children.
+//! It marks the installation's child processes. The path of the state directory cannot do that, because it is the same
+//! in every container on a host. The machine-id cannot either, because it may be missing or come from an image.
 
 use std::io;
 use std::path::Path;
@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 
 use crate::files::{FileError, put};
 
-/// The id of the installation in `state_dir`, 16 hexadecimal digits. Where there is none it is made if `writes`,
-/// durable and readable for its owner alone; else `None`.
+/// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
+/// with mode 0600 if `writes` is set, and returns `None` otherwise.
 pub fn of(state_dir: &Path, writes: bool) -> Result<Option<String>, FileError> {
     let path = state_dir.join("instance");
     match std::fs::read_to_string(&path) {
@@ -27,7 +27,7 @@ pub fn of(state_dir: &Path, writes: bool) -> Result<Option<String>, FileError> {
     Ok(Some(id))
 }
 
-/// What this process alone has, made anew by each: a copy of the machine has everything else too.
+/// Returns a random id that is unique to this process. A cloned machine shares every persisted id, but not this one.
 pub fn of_process() -> &'static str {
     static ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
     &ID
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_once_and_kept_and_not_by_those_who_only_look() {
+    fn instance_id_is_created_once_and_never_in_read_only_mode() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(of(dir.path(), false).unwrap(), None);
         assert!(!dir.path().join("instance").exists());

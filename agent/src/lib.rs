@@ -45,12 +45,13 @@ use clap::Parser as _;
 
 pub use commands::Environment;
 
-/// The program: parses the command line and carries it out.
+/// Parses the command line and runs the command.
 pub fn main(environment: &Environment) -> ExitCode {
     if let Some(code) = completion::answer() {
         return code;
     }
-    // Before any TLS: reqwest and async-nats must agree on one provider, or rustls panics at the first handshake.
+    // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at
+    // the first handshake.
     jetstream::monitor::install_crypto();
     forest_core::umask::restrict();
     match cli::Cli::try_parse() {

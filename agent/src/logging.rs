@@ -1,4 +1,4 @@
-//! Where the agent's own words go: to journald under systemd, else to stderr.
+//! Logging setup. The agent logs to journald under systemd and to stderr otherwise.
 
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -7,16 +7,16 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// What the environment says about logging; read in main alone.
+/// Environment variables that configure logging. Only `main` reads them.
 #[derive(Debug, Clone, Default)]
 pub struct LogEnv {
-    /// `FOREST_AGENT_LOG`: a level, or `target=level`, with commas between; `info` if absent.
+    /// `FOREST_AGENT_LOG`: a comma-separated list of levels or `target=level` pairs. The default is `info`.
     pub filter: Option<String>,
     /// `JOURNAL_STREAM`: `device:inode` of the stream that systemd connected to journald.
     pub journal_stream: Option<String>,
 }
 
-/// Sets the process's log up, once; a second call changes nothing.
+/// Initializes logging for the process. Further calls have no effect.
 pub fn init(env: &LogEnv) {
     let given = env.filter.as_deref().map(str::parse::<Targets>).transpose();
     let (filter, refused) = match given {
@@ -47,13 +47,14 @@ pub fn init(env: &LogEnv) {
     }
 }
 
-/// What is logged unasked.
+/// Returns the default log filter.
 fn usual() -> Targets {
     let quiet = ["async_nats", "hyper"].map(|target| (target, LevelFilter::WARN));
     Targets::new().with_default(LevelFilter::INFO).with_targets(quiet)
 }
 
-/// Is stderr the very stream that systemd named? A child of a unit inherits the variable, not always the stream.
+/// Returns whether stderr is the stream named in `JOURNAL_STREAM`. A child of a unit inherits the variable, but not
+/// always the stream.
 fn stderr_is(journal_stream: Option<&str>) -> bool {
     let Some((device, inode)) = journal_stream.and_then(|text| text.split_once(':')) else {
         return false;
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_stream_counts() {
+    fn stderr_is_the_journal_only_if_device_and_inode_match() {
         let stat = rustix::fs::fstat(std::io::stderr().as_fd()).unwrap();
         assert!(stderr_is(Some(&format!("{}:{}", stat.st_dev, stat.st_ino))));
         assert!(!stderr_is(Some(&format!("{}:{}", stat.st_dev, stat.st_ino + 1))));

@@ -1,4 +1,4 @@
-//! forest-agent: hands over.
+//! Entry point of forest-agent. All logic is in the library crate.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! The prober: asks the engine and knocks at the peers, again and again, and tells the driver. It changes nothing.
+//! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
+//! nothing.
 
 mod holdings;
 mod pace;
@@ -28,13 +29,13 @@ use crate::settings::{EngineKind, Settings};
 use holdings::Holdings;
 use pace::{Agenda, EAGER, eager_pause};
 
-/// How long one question may take.
+/// Timeout of a single request.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// An engine that writes all the time is not looked at more often for that.
+/// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
 const TALKATIVE: Duration = Duration::from_secs(1);
 
-/// Runs until nobody listens any more. `running` is the engine's pid, `status` what its supervisor knows, `seen` who the
-/// peers are.
+/// Runs the probe loop until the reconciler closes its channels. `running` carries the engine's pid, `status` its
+/// supervisor's status, and `seen` the observed state, which lists the peers.
 pub async fn run(
     settings: Arc<Settings>,
     mut running: watch::Receiver<Option<u32>>,
@@ -53,7 +54,7 @@ pub async fn run(
     let target = target(&settings);
     let (mut link, mut holdings) = (Link::default(), Holdings::default());
     let (mut eager, mut last) = (0, Agenda::default());
-    // Those to whom a route stood at the last look.
+    // Peers that had a route at the previous probe.
     let mut routed: BTreeSet<String> = BTreeSet::new();
     loop {
         let begun = Instant::now();
@@ -80,7 +81,7 @@ pub async fn run(
         let looks = async { tokio::join!(servers, join_all(knocks), application) };
         let ((engine, view), knocks, application) = tokio::select! {
             looked = looks => looked,
-            // One that has ended answers nothing more, and the next one is waited for.
+            // The engine process changed. The old one will not respond, so start again with the new one.
             Ok(()) = running.changed() => continue,
         };
         let routes = engine.as_ref().and_then(|engine| engine.routez.as_ref().ok());
@@ -99,7 +100,7 @@ pub async fn run(
             || known.lives.pid().is_some_and(|_| known.lives.lacks(begun).is_none());
         let well = observation.engine_is_well() && observation.jetstream_is_well() && works;
         let agenda = Agenda::of(&known);
-        // What comes about by itself within seconds is waited for by somebody.
+        // Probe faster during transitions that finish within seconds, because something is waiting for them.
         let is_awaited = (observation.engine.is_some() && !well) || agenda.is_under_way(&observation);
         let is_well = well && !is_awaited && !observation.lacks_anything();
         if observations.send(observation).await.is_err() {
@@ -107,7 +108,8 @@ pub async fn run(
         }
         eager = if is_awaited && last == agenda { eager + 1 } else { 0 };
         last = agenda;
-        // Looks begin at this interval: one that waited for somebody who is away must not put off the next.
+        // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
+        // delay the next one.
         let usual = settings.poll_interval.saturating_sub(begun.elapsed());
         let rests = known.at_rest && is_well;
         let rest =
@@ -117,25 +119,25 @@ pub async fn run(
             () = tokio::time::sleep(pause.max(EAGER.min(settings.poll_interval))) => {}
             changed = running.changed() => if changed.is_err() { return },
             () = news(&mut seen, |seen| Agenda::of(seen) != last || (rests && !seen.at_rest)) => {}
-            // What is ill may write lines without end, and is looked at often enough.
+            // An unhealthy engine may log endlessly and is already probed often enough.
             () = line(&mut status), if is_well => {}
         }
     }
 }
 
-/// Ends when what the driver knows is `new`.
+/// Waits until the observed state satisfies the predicate `new`.
 async fn news(seen: &mut watch::Receiver<Seen>, new: impl FnMut(&Seen) -> bool) {
-    // Where nobody tells any more, this is about to end.
+    // An error means that the sender is gone and the prober is about to stop.
     let _ = seen.wait_for(new).await;
 }
 
-/// Ends when the engine has written a line, as it does when a route ends or another leads.
+/// Waits until the engine logs a line, as it does when a route closes or the leader changes.
 async fn line(status: &mut watch::Receiver<ChildStatus>) {
     tokio::time::sleep(TALKATIVE).await;
     let _ = status.changed().await;
 }
 
-/// The witness here. Its port is asked only where the group does not count on it.
+/// Probes the local witness. Its port is probed only if the meta group does not list it as current.
 async fn witness(
     settings: &Settings,
     seen: &Seen,
@@ -146,7 +148,7 @@ async fn witness(
     let duty = kept_duty(seen.record()?, settings.node.as_str())?;
     let jetstream = match &view.group {
         Some(group) => Some(group.has_current(&duty.name)),
-        // Without a leader it does what it is for only if the engine is what is missing.
+        // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.
         None => engine.and_then(|engine| engine.signs().jetstream).filter(|there| *there).map(|_| false),
     };
     let sound = match jetstream {
@@ -159,14 +161,14 @@ async fn witness(
 fn target(settings: &Settings) -> Target {
     let client = match settings.engine.kind {
         EngineKind::NatsServer => Some(settings.listen.client),
-        // Its client port is random; /varz tells it.
+        // NimsForest picks a random client port and reports it in `/varz`.
         EngineKind::Nimsforest => None,
     };
     Target { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }
 
-/// Does the peer's cluster port answer? `Err` says what came instead. Where a route stands it is enough that the
-/// same server's monitoring port answers: every knock at the cluster port leaves two lines in the peer's log.
+/// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
+/// enough, because every connection to the cluster port leaves two lines in the peer's log.
 async fn reach(target: &Node, routed: bool) -> Result<(), String> {
     if routed && knock(target.monitor(), DEADLINE / 2).await.is_ok() {
         return Ok(());
@@ -193,7 +195,8 @@ async fn judge(
     let routes = routes.filter(|_| tcp).map_or(&[][..], |routez| &routez.routes);
     let stands = routes.iter().find(|route| route.remote_name == target.id.as_str());
     let (route, rtt) = (stands.is_some(), stands.and_then(Route::round_trip));
-    // Nobody's firewall stands within a machine, and one that drops says nothing.
+    // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
+    // drops packets silently.
     let silent = error.as_ref().is_some_and(|error| !error.contains("refused"));
     let sees = match own.filter(|_| silent && !target.address.ip().is_loopback()) {
         Some(own) => stranger::seen_as(target.agent(), own).await,

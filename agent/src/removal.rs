@@ -1,4 +1,5 @@
-//! That a node was taken out on purpose, noted in state_dir, where a reboot without the share finds it.
+//! Removal marker: records in `state_dir` that the node was removed on purpose, so that the agent knows this after a
+//! reboot even if the share is unavailable.
 
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
@@ -7,7 +8,7 @@ use crate::fault::Fault;
 use crate::settings::Settings;
 use crate::state::{File, Kept, StateFile};
 
-/// What is noted.
+/// Contents of the removal marker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Removal {
     forest_id: String,
@@ -30,14 +31,14 @@ impl RemovalMarker {
         Some(self.read()?.time)
     }
 
-    /// Notes it; durable when this returns.
+    /// Writes the marker durably, with `since` as the time of removal.
     pub fn note(&self, since: &str) -> Result<(), Fault> {
         let (forest_id, node_id) = self.whose();
         self.write(&Removal { forest_id, node_id, time: since.to_owned() })
     }
 }
 
-/// What is said of a removed node, and how it is brought back.
+/// Returns the fault that a removed node reports.
 pub fn fault(settings: &Settings, since: &str) -> Fault {
     let Settings { node, forest, .. } = settings;
     let message = format!("{node} was taken out of forest {forest} on purpose at {since}, so no engine runs");

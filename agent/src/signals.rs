@@ -1,10 +1,12 @@
-//! TERM, INT and HUP, without a moment in which one could be lost or could kill.
+//! Handles SIGTERM, SIGINT and SIGHUP with no window in which a signal could be lost or kill the process.
 //!
-//! They are blocked in every thread from the agent's first moment, and taken from the kernel's queue one by one.
-//! What is blocked, and what waits in the queue, survives an exec: a TERM that comes while a newer agent takes
-//! this process over is found by that one. (A newer agent is executed by [`execute`], which leaves them blocked.)
-//! Children must start with nothing blocked, and the standard library hands the mask on: they are started within
-//! [`unblocked`]. What comes in that moment finds a handler, which asks for the same as the queue does.
+//! The signals are blocked in every thread from startup and read from the kernel's queue one at a time. The signal mask
+//! and pending signals survive an exec, so a SIGTERM that arrives while a new agent binary replaces this process
+//! reaches the new agent. ([`execute`] performs that exec and leaves the signals blocked.)
+//!
+//! Child processes must start with no signals blocked, but the standard library passes the mask on. They are therefore
+//! spawned inside [`unblocked`]. A signal that arrives during that moment goes to a handler, which produces the same
+//! request as the queue would.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -22,16 +24,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// What somebody asks of the driver.
+/// A request to the reconciler, triggered by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
-    /// Stop the children and end.
+    /// Stop the child processes and exit.
     Stop,
-    /// Make place for a newer agent, children untouched.
+    /// Replace this process with a new agent binary and leave the child processes running.
     Reload,
 }
 
-/// The signals, blocked.
+/// The blocked signal set, and whether a stop has been requested.
 #[derive(Debug)]
 pub struct Signals {
     mask: SigSet,
@@ -39,14 +41,15 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Blocks them in this thread and in all that it will start: call it before there are others.
+    /// Blocks the signals in this thread and in all threads that it starts later. Call this before starting any thread.
     pub fn block() -> io::Result<Self> {
         let mask = ours();
         mask.thread_block()?;
         Ok(Self { mask, stop: Arc::default() })
     }
 
-    /// Hands them on as requests, from a task of its own; TERM and INT ask for the end, HUP for a newer agent.
+    /// Spawns a task that forwards signals as requests. SIGTERM and SIGINT request a stop, and SIGHUP requests a
+    /// reload.
     #[expect(
         deprecated,
         reason = "its successor is unsafe, which this workspace forbids; a SignalFd keeps what that one asks for"
@@ -62,21 +65,21 @@ impl Signals {
         })))
     }
 
-    /// Was the end asked for, at any time?
+    /// Returns whether a stop has been requested at any time.
     pub fn stop_was_asked(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 }
 
-/// The task that listens.
+/// Handle of the task that forwards signals.
 #[derive(Debug)]
 pub struct Listener(JoinHandle<()>);
 
 impl Listener {
-    /// Stops listening; when this returns, what comes from now on waits in the kernel's queue.
+    /// Stops the task. After this returns, new signals stay pending in the kernel's queue.
     pub async fn close(self) {
         self.0.abort();
-        // Its end is what is waited for; that it was aborted is no news.
+        // Only wait for the task to finish. The cancellation error is expected.
         let _ = self.0.await;
     }
 }
@@ -85,7 +88,7 @@ fn ours() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
 }
 
-/// Carries out `start` with the signals unblocked in this thread alone, for the child that it starts.
+/// Runs `start` with the signals unblocked in this thread only, so that the child it spawns does not inherit the mask.
 pub fn unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     let before = ours().thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?;
     let started = start();
@@ -93,7 +96,7 @@ pub fn unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     Ok(started)
 }
 
-/// For what comes while a child is being started.
+/// Handlers for signals that arrive while a child is being spawned.
 struct Handlers {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
@@ -106,7 +109,7 @@ impl Handlers {
         Ok(Self { term: signal(term)?, int: signal(int)?, hup: signal(hup)? })
     }
 
-    /// Cancel safe, as each of the three is.
+    /// Waits for the next signal. Cancel safe, because each `recv` is.
     async fn next(&mut self) -> Request {
         tokio::select! {
             _ = self.term.recv() => Request::Stop,
@@ -144,13 +147,13 @@ async fn hand_on(
         if request == Request::Stop {
             stop.store(true, Ordering::Release);
         }
-        // A driver that has ended takes no more requests; a stop is remembered above.
+        // Sending fails once the reconciler has exited. A stop request is still recorded above.
         let _ = requests.send(request);
     }
 }
 
-/// Replaces this process by `program`, signals still blocked, with `stdin` as its standard input; comes back only
-/// if that failed.
+/// Replaces this process with `program`, with the signals still blocked and `stdin` as its standard input. Returns only
+/// on failure.
 pub fn execute(program: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
     let run = || -> io::Result<Infallible> {
         let program = CString::new(program.as_os_str().as_bytes())?;

@@ -1,5 +1,5 @@
-//! What the agent keeps for its later lives: small files of JSON, each there whole or not at all, and for nobody but its owner.
-//! A damaged one is as good as none. `docs/state.md` tells it to people.
+//! State files: small JSON files that persist across runs of the agent. Each is written atomically with mode 0600. A
+//! damaged file is treated as missing. `docs/state.md` describes them for operators.
 
 use std::fs;
 use std::io;
@@ -17,34 +17,37 @@ use crate::settings::Settings;
 
 pub mod format;
 
-/// Every such file, with whose it is, and what stands in for one that is lost.
+/// All state files. Each variant describes its file and what happens if the file is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum File {
-    /// `cluster::marker`: the store tells whether this node is a member, and nobody founds without it.
+    /// Join marker. If it is lost, the store shows whether this node is a member, and no bootstrap happens without
+    /// consulting the store.
     Cluster,
-    /// `engine::limits`: what the running server says of itself; before a start they are derived anew.
+    /// JetStream limits. If they are lost, they are taken from the running server or derived again before a start.
     Limits,
-    /// `cluster::own_store`: the mark in the store.
+    /// Store identity. If it is lost, the marker inside the store is used.
     Store,
-    /// `engine::writer`: the server's log, and the store.
+    /// Server version for the downgrade guard. If it is lost, the server's log and the store are used.
     EngineVersion,
-    /// `engine::plain`: the next NimsForest that runs.
+    /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
     NimsforestVersion,
-    /// `engine::certificate`: a new one is made.
+    /// The node's certificate. If it is lost, a new one is issued.
     Certificate,
-    /// `removal`: the registry's tombstone.
+    /// Removal marker. If it is lost, the tombstone in the registry is used.
     Removed,
-    /// `cluster::leave::intent`: nobody is asked to leave any more.
+    /// Leave request. If it is lost, the request is dropped.
     Leave,
-    /// `engine::restart`: nor to restart.
+    /// Restart request. If it is lost, the request is dropped.
     Restart,
-    /// `cluster::take_over::journal`: while one is under way, a person.
+    /// Journal of a store import. If it is lost during an import, the operator must intervene.
     TakeOver,
-    /// `engine::started`, for as long as the machine is up: the process counts as started by what is configured now.
+    /// Launch digest of the engine, kept until reboot. If it is lost, the process is assumed to match the current
+    /// configuration.
     EngineStarted,
-    /// `engine::behind`, too: the engine is told of its routes once more.
+    /// Pending routes of the engine, kept until reboot. If the file is lost, the engine reloads its routes once more.
     EngineBehind,
-    /// `cluster::witness::note`, too: what runs counts as started by the present credentials.
+    /// Credentials that the witness has loaded, kept until reboot. If the file is lost, the witness is assumed to use
+    /// the current ones.
     WitnessCredentials,
 }
 
@@ -68,21 +71,23 @@ impl File {
     }
 }
 
-/// Which files lie now where commands leave word for the agent that runs, and which directory is the store.
+/// Identities of the files through which commands send requests to the running agent, and the device and inode of the
+/// store directory.
 pub type Requests = ([Option<FileIdentity>; 4], Option<(u64, u64)>);
 
-/// Looks at them: whether they changed since, and not at what they say.
+/// Returns the current identities of the request files and the store, for change detection. It does not read the files.
 pub fn requests(settings: &Settings) -> Requests {
     let files = [File::Removed, File::Leave, File::Restart, File::TakeOver];
     let store = identity(&settings.engine.data_dir).map(|(device, inode, _)| (device, inode));
     (files.map(|file| identity(&file.path(settings))), store)
 }
 
-/// What is kept in a file.
+/// A value that is persisted in a state file.
 pub trait Kept: Serialize + DeserializeOwned {
     const FILE: File;
 
-    /// The forest and the node that it names, if it does: that of another node, which had this state_dir before, says nothing.
+    /// Returns the forest and node ids in the value, if it has them. A file left in `state_dir` by another node is
+    /// ignored.
     fn names(&self) -> Option<(&str, &str)> {
         None
     }
@@ -102,7 +107,7 @@ impl<T: Kept> StateFile<T> {
         Self { path: T::FILE.path(settings), forest, node, kept: PhantomData }
     }
 
-    /// The same elsewhere.
+    /// Returns this state file with a different path.
     pub fn at(self, path: PathBuf) -> Self {
         Self { path, ..self }
     }
@@ -111,17 +116,17 @@ impl<T: Kept> StateFile<T> {
         &self.path
     }
 
-    /// The forest and the node that it is of.
+    /// Returns the ids of the forest and node that own the file.
     pub(crate) fn whose(&self) -> (String, String) {
         (self.forest.to_string(), self.node.to_string())
     }
 
-    /// What it says.
+    /// Reads the file. Returns `None` if it is missing, unreadable, damaged or belongs to another node.
     pub fn read(&self) -> Option<T> {
         self.look().ok().flatten()
     }
 
-    /// The same where one that cannot be read must not be taken for none.
+    /// Reads the file like `read`, but returns an error for an I/O failure instead of treating the file as missing.
     pub fn look(&self) -> Result<Option<T>, Fault> {
         let path = self.path.display();
         let bytes = match fs::read(&self.path) {
@@ -135,12 +140,12 @@ impl<T: Kept> StateFile<T> {
         Ok(said.filter(|said| said.names().is_none_or(|names| names == mine)))
     }
 
-    /// Is there one that says nothing that could be understood?
+    /// Returns whether the file exists but cannot be parsed.
     pub fn is_damaged(&self) -> bool {
         fs::read(&self.path).is_ok_and(|bytes| serde_json::from_slice::<T>(&bytes).is_err())
     }
 
-    /// Writes it; durable when this returns. One that says so already stays untouched.
+    /// Writes the file durably. A file that already has these contents is left untouched.
     pub fn write(&self, value: &T) -> Result<(), Fault> {
         let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, chain(err));
         let text = serde_json::to_vec(value).map_err(|err| fault(&err))?;
@@ -150,7 +155,7 @@ impl<T: Kept> StateFile<T> {
         put(&self.path, &text, 0o600).map_err(|err| fault(&err))
     }
 
-    /// Takes it away.
+    /// Deletes the file. A missing file is not an error.
     pub fn remove(&self) -> Result<(), Fault> {
         match fs::remove_file(&self.path) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => {

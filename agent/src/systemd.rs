@@ -1,39 +1,39 @@
-//! What systemd is told: ready, alive, reloading, stopping, and the current step in words.
+//! Notifications to systemd: ready, watchdog, reloading, stopping and the status line.
 
 use sd_notify::NotifyState;
 
 use crate::node::Findings;
 
-/// Talks to systemd through `NOTIFY_SOCKET`; says nothing where there is none.
+/// Sends notifications to systemd through `NOTIFY_SOCKET`. It does nothing if that variable is not set.
 #[derive(Debug, Clone, Copy)]
 pub struct Notifier {
     watchdog: bool,
 }
 
 impl Notifier {
-    /// Reads from the environment whether a watchdog waits for us.
+    /// Creates a notifier, reading from the environment whether systemd's watchdog is enabled.
     pub fn of_process() -> Self {
         Self { watchdog: sd_notify::watchdog_enabled().is_some() }
     }
 
-    /// The driver and /health run.
+    /// Reports that the reconciler and `/health` are running.
     pub fn ready(self) {
         send(&[NotifyState::Ready, NotifyState::Status("converging")]);
     }
 
-    /// The driver makes progress.
+    /// Pings systemd's watchdog, if it is enabled, to show that the reconciler is making progress.
     pub fn alive(self) {
         if self.watchdog {
             send(&[NotifyState::Watchdog]);
         }
     }
 
-    /// The line that `systemctl status` shows, as [`status_text`] makes it.
+    /// Sets the line that `systemctl status` shows. [`status_text`] builds the text.
     pub fn status(self, text: &str) {
         send(&[NotifyState::Status(text)]);
     }
 
-    /// A newer agent takes this process over.
+    /// Reports that a new agent binary is replacing this process.
     pub fn reloading(self) {
         match NotifyState::monotonic_usec_now() {
             Ok(now) => send(&[NotifyState::Reloading, now]),
@@ -41,13 +41,13 @@ impl Notifier {
         }
     }
 
-    /// The children are being stopped.
+    /// Reports that the agent is stopping its child processes.
     pub fn stopping(self) {
         send(&[NotifyState::Stopping]);
     }
 }
 
-/// The step the node is at, with the first thing that is not well.
+/// Returns the status line: the current step, followed by the first check that does not pass.
 pub fn status_text(step: &str, findings: &Findings) -> String {
     let ill = findings.iter().into_iter().find(|(_, finding)| finding.reason.is_some());
     match ill {

@@ -1,6 +1,6 @@
-//! What the tests of other crates look into, and the manual is made of. Nothing else does.
+//! Internals exported only for the tests of other crates and for generating the manual.
 
-/// All that can be asked.
+/// Returns the clap definition of the command line.
 pub fn command_line() -> clap::Command {
     <crate::cli::Cli as clap::CommandFactory>::command()
 }

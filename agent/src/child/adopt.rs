@@ -1,9 +1,10 @@
-//! Finds what an earlier agent left running, and clears away what a dead child left running.
+//! Adopts a child that a previous agent left running, and kills the processes that a dead child left behind.
 //!
-//! A record of this boot whose pid has the recorded start time is the child; is that process gone, then so is the
-//! child, and what bears its token is left over from it. Everything else (a record without a pid, because the
-//! agent died in between; a damaged or lost file) is resolved by reading /proc/*/environ for the child's token.
-//! A process without the token is never touched, whatever its pid.
+//! If the child's record is from this boot and its pid has the recorded start time, that process is the child. If that
+//! process is gone, the child has exited, and any process that carries its environment token is a leftover. All other
+//! cases are resolved by searching `/proc/*/environ` for the token. These include a damaged or lost file, and a record
+//! without a pid because the agent died during the spawn. A process that neither matches the record nor carries the
+//! token is never touched, whatever its pid.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,23 +16,24 @@ use super::process;
 use super::record::{ProcessId, Record};
 use super::token;
 
-/// How long the killed leftovers of a child may take to be gone before the next one is started regardless.
+/// Maximum wait for killed leftover processes to exit. After it, the next child is started regardless.
 const LEFTOVERS_WAIT: Duration = Duration::from_secs(5);
 
-/// How many milliseconds a process may be in the midst of an exec: few, but the machine may be a loaded one.
+/// Maximum number of 1 ms waits for a process to finish its exec. An exec takes a few milliseconds unless the machine
+/// is under load.
 const EXEC_LOOKS: u32 = 500;
 
-/// A child that lives already.
+/// A child that was already running when the supervisor started.
 #[derive(Debug)]
 pub(super) struct Adopted {
     pub(super) id: ProcessId,
     pub(super) fd: OwnedFd,
     pub(super) token: String,
-    /// The digest of its command; `None` where no record tells.
+    /// Digest of the child's command, or `None` if no record has it.
     pub(super) command: Option<String>,
 }
 
-/// A process with a token of ours in its environment.
+/// A process that has one of this agent's tokens in its environment.
 struct Bearer {
     id: ProcessId,
     fd: OwnedFd,
@@ -39,8 +41,8 @@ struct Bearer {
     token: String,
 }
 
-/// The living child of that token prefix, if any; other starts of it still alive are killed. Blocks for some
-/// milliseconds.
+/// Returns the running child whose token has `prefix`, if there is one, and kills the processes left from its other
+/// runs. Blocks, usually for a few milliseconds.
 pub(super) fn adopt(record: Option<&Record>, prefix: &str) -> Option<Adopted> {
     let adopted = match record.map_or(Recorded::Unknown, recorded) {
         Recorded::Lives(adopted) => Some(adopted),
@@ -52,18 +54,18 @@ pub(super) fn adopt(record: Option<&Record>, prefix: &str) -> Option<Adopted> {
     adopted
 }
 
-/// Kills whatever still carries `token`: what a child that is gone has left behind.
+/// Kills every process that still carries `token`, that is, the leftovers of a child that has exited.
 pub(super) fn sweep(token: &str) {
     let prefix = token.split('.').next().unwrap_or_default();
     clear(prefix, |bearer| bearer == token);
 }
 
-/// What a record tells.
+/// The state of a child according to its record.
 enum Recorded<'a> {
     Lives(Adopted),
-    /// The process ended; whatever bears this token is not it.
+    /// The process has exited. Any process that still carries this token is a leftover.
     Gone(&'a str),
-    /// Of another boot, or from before the process was known.
+    /// The record is inconclusive, for example because it is from another boot or has no pid yet.
     Unknown,
 }
 
@@ -71,7 +73,8 @@ fn recorded(record: &Record) -> Recorded<'_> {
     let Some(id) = record.process.filter(|_| boot_id().is_ok_and(|boot| boot == record.boot_id)) else {
         return Recorded::Unknown;
     };
-    // In this order: the pidfd is then of the process whose start time is read, or of one that is gone.
+    // Open the pidfd before reading the start time. The pidfd then refers either to the process whose start time is
+    // read or to one that has exited.
     let fd = process::open(id.pid);
     let stat = match stat(id.pid.unsigned_abs()) {
         Ok(stat) => stat,
@@ -92,7 +95,8 @@ fn recorded(record: &Record) -> Recorded<'_> {
     })
 }
 
-/// Of all bearers of a token that `may` be the child's the leader of its group, for a child's own children inherit the token; of several the oldest.
+/// Finds the child among the processes whose token `may` accepts. Only process group leaders qualify, because the
+/// child's descendants inherit the token. If there are several, the oldest is chosen.
 fn by_token(record: Option<&Record>, prefix: &str, may: impl Fn(&str) -> bool) -> Option<Adopted> {
     let leaders = bearers(prefix).into_iter().filter(|b| b.stat.group == b.id.pid && may(&b.token));
     let leader = leaders.min_by_key(|bearer| bearer.stat.start_time)?;
@@ -105,7 +109,7 @@ fn by_token(record: Option<&Record>, prefix: &str, may: impl Fn(&str) -> bool) -
     })
 }
 
-/// Kills bearers until none is left, for a dying parent may have just made another.
+/// Kills the processes with an unwanted token. Repeats until none is left, because a dying parent may just have forked.
 fn clear(prefix: &str, unwanted: impl Fn(&str) -> bool) {
     let until = Instant::now() + LEFTOVERS_WAIT;
     loop {
@@ -135,24 +139,26 @@ fn bearers(prefix: &str) -> Vec<Bearer> {
     pids.filter_map(|pid| bearer(pid, prefix)).collect()
 }
 
-/// Processes come and go while /proc is read: whatever fails here is gone, or not ours to look into.
+/// Returns process `pid` if it carries a token with `prefix`. Errors are ignored, because they mean that the process
+/// exited while `/proc` was being read or that the agent may not inspect it.
 fn bearer(pid: i32, prefix: &str) -> Option<Bearer> {
     token::find(&environ(pid)?, prefix)?;
     let fd = process::open(pid).ok()?;
     let stat = stat(pid.unsigned_abs()).ok()?;
-    // Read once more, now that the pidfd holds the process.
+    // Read the token again now that the pidfd is open, because the pid may have been reused.
     let token = token::find(&environ(pid)?, prefix)?;
     let start_time = stat.start_time;
     let id = ProcessId { pid, start_time };
     Some(Bearer { id, fd, stat, token })
 }
 
-/// The environment. That of a process in the midst of an exec is empty, so one is not believed at first sight.
+/// Reads the environment of a process. Retries an empty result, because the environment is empty during an exec.
 fn environ(pid: i32) -> Option<Vec<u8>> {
     let mut empty = 0;
     for _ in 0..EXEC_LOOKS {
         let environ = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-        // Arguments are empty then, too. A kernel thread or a zombie, with neither, has no executable.
+        // The arguments are also empty during an exec. Kernel threads and zombies have neither, but they have no
+        // executable either.
         std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
         let in_exec = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?.is_empty();
         empty += u32::from(!in_exec);

@@ -1,4 +1,4 @@
-//! What to start: a value, compared by digest.
+//! Describes the command that starts a child. Commands are compared by digest.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -11,20 +11,20 @@ use sha2::{Digest, Sha256};
 use crate::account::Account;
 use crate::fault::Fault;
 
-/// What an agent hands on of its own environment, and nothing else.
+/// The only variables that children inherit from the agent's environment.
 const INHERITED: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 
-/// What people give to a child, beside what it needs to run at all.
+/// Launch options that the operator sets for a child, in addition to what it needs in order to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gifts {
-    /// Variables by name. No value is ever shown, nor taken for a path.
+    /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
     pub env: Vec<(String, Secret)>,
-    /// Digests of the files that it reads when it starts.
+    /// Digests of the files that the child reads at startup.
     pub reads: Vec<forest_core::program::Sha256>,
 }
 
 impl Gifts {
-    /// 64 hex digits that change with any part; `None`: nothing is given.
+    /// Returns a digest (64 hex digits) of all the options, or `None` if no option is set.
     pub fn digest(&self) -> Option<String> {
         if *self == Self::default() {
             return None;
@@ -34,33 +34,35 @@ impl Gifts {
             sha.update(text.len().to_le_bytes());
             sha.update(text);
         }
-        // No text is as long.
+        // Separates the variables from the file digests: no string can have this length.
         sha.update(usize::MAX.to_le_bytes());
         self.reads.iter().for_each(|read| sha.update(read.0));
         Some(const_hex::encode(sha.finalize()))
     }
 }
 
-/// A command line with all that it runs in. `Debug` shows no value of the environment: they may be secrets.
+/// A command line with its environment, working directory and user. `Debug` omits the environment values because they
+/// may be secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command {
     pub program: PathBuf,
-    /// Its arguments, without the program's name; never a secret.
+    /// Arguments, without the program name. They never contain a secret.
     pub args: Vec<OsString>,
-    /// The environment beside the few names that are inherited.
+    /// Environment variables in addition to the few inherited ones.
     pub env: Vec<(OsString, OsString)>,
-    /// What people give it.
+    /// Launch options set by the operator.
     pub gifts: Box<Gifts>,
     /// The working directory.
     pub cwd: PathBuf,
-    /// Who runs it; `None`: whoever runs the agent. No part of the digest: it is heeded at the next start.
+    /// User to run as, or `None` for the agent's own user. It is not part of the digest, and a change takes effect at
+    /// the next start.
     pub user: Option<String>,
-    /// The directory that is that user's: given over before each start.
+    /// Directory whose ownership is transferred to that user before each start.
     pub store: Option<PathBuf>,
 }
 
 impl Command {
-    /// `program` without arguments, in `/`.
+    /// Creates a command that runs `program` in `/` without arguments.
     pub fn new(program: impl Into<PathBuf>) -> Self {
         Self {
             program: program.into(),
@@ -88,22 +90,22 @@ impl Command {
         self
     }
 
-    /// Gives it what people have for it.
+    /// Sets the operator's launch options.
     pub fn given(mut self, gifts: Gifts) -> Self {
         self.gifts = Box::new(gifts);
         self
     }
 
-    /// Lets `user` run it, whose the directory `store` is.
+    /// Sets the user to run as and the store directory that this user must own.
     pub fn run_by(mut self, user: Option<&str>, store: Option<&Path>) -> Self {
         (self.user, self.store) = (user.map(str::to_owned), store.map(Path::to_owned));
         self
     }
 
-    /// Who is to run it, where that is another than this process's user.
+    /// Returns the account to run as, or `None` if it is the user of this process.
     ///
     /// # Errors
-    /// `engine_user` where there is no such user, or something that the command names is out of its reach.
+    /// Fails with `engine_user` if the user does not exist or cannot access a path that the command names.
     pub fn account(&self) -> Result<Option<Account>, Fault> {
         let Some(account) = Account::of(self.user.as_deref())? else { return Ok(None) };
         let named = self.args.iter().chain(self.env.iter().map(|(_, value)| value)).map(Path::new);
@@ -115,7 +117,7 @@ impl Command {
         Ok(Some(account))
     }
 
-    /// The same, once that user was given its store. Blocks meanwhile.
+    /// Transfers ownership of the store to the account to run as, and returns that account. Blocks while it does so.
     pub fn hand_over(&self) -> Result<Option<Account>, Fault> {
         let account = self.account()?;
         if let (Some(account), Some(store)) = (&account, &self.store) {
@@ -124,7 +126,7 @@ impl Command {
         Ok(account)
     }
 
-    /// 64 hex digits that change with any part of the command but who runs it.
+    /// Returns a digest (64 hex digits) of the whole command except its user and store directory.
     pub fn digest(&self) -> String {
         let names_and_values = self.env.iter().flat_map(|(name, value)| [name, value]);
         let mut parts = vec![self.program.as_os_str(), self.cwd.as_os_str()];
@@ -155,7 +157,8 @@ impl fmt::Debug for Command {
     }
 }
 
-/// Of an environment (main passes `std::env::vars_os()`) what children inherit: PATH, HOME, TZ and LANG.
+/// Filters `vars` down to the variables that children inherit: PATH, HOME, TZ and LANG. `main` passes
+/// `std::env::vars_os()`.
 pub fn inherited(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
     let keep = |name: &OsString| INHERITED.iter().any(|kept| name == kept);
     vars.into_iter().filter(|(name, _)| keep(name)).collect()
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_sees_every_part_and_its_bounds() {
+    fn digest_changes_with_every_part_and_with_part_boundaries() {
         let base = || Command::new("/bin/a").args(["b", "c"]).env("D", "e");
         let others = [
             Command::new("/bin/a").args(["bc"]).env("D", "e"),
@@ -194,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn debug_keeps_values_of_the_environment_to_itself() {
+    fn debug_output_hides_environment_values() {
         let command = Command::new("/bin/a").env("TOKEN", "s3cret").given(gifts("KEY", "s3cret", 0));
         let shown = format!("{command:?}");
         assert!(shown.contains("TOKEN") && shown.contains("KEY") && !shown.contains("s3cret"), "{shown}");
     }
 
     #[test]
-    fn little_is_inherited() {
+    fn only_allowlisted_variables_are_inherited() {
         let vars = [("PATH", "/bin"), ("HCLOUD_TOKEN", "x"), ("LANG", "C")];
         let vars = vars.map(|(name, value)| (OsString::from(name), OsString::from(value)));
         let names: Vec<_> = inherited(vars).into_iter().map(|(name, _)| name).collect();

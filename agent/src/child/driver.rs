@@ -1,7 +1,8 @@
-//! The task of one child: it alone acts on it, carries out what the machine decides, and publishes what is.
+//! The supervisor task of one child. It applies the decisions of the state machine and publishes the child's status. No
+//! other task acts on the child.
 //!
-//! Whatever may block (records, /proc, reaping what is left) it hands to a blocking thread, and it looks at
-//! nothing else until that is done: events queue up meanwhile, and none is lost.
+//! Work that may block (writing records, reading `/proc`, killing leftovers) runs on a blocking thread, and the task
+//! handles nothing else until that work is done. Events queue up in the meantime, so none is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use super::status::{ChildPhase, ChildStatus};
 use super::supervisor::{Message, Want};
 use super::token;
 
-/// What a driver is made of.
+/// The dependencies and settings of a supervisor task.
 pub(super) struct Parts {
     pub(super) name: String,
     pub(super) prefix: String,
@@ -42,17 +43,17 @@ pub(super) struct Parts {
 
 type Answer = oneshot::Receiver<Result<Started, SpawnError>>;
 
-/// The process, and what it was started as.
+/// A running process and the command that it was started with.
 struct Living {
     process: Process,
     token: String,
     command: Option<String>,
     adopted: bool,
-    /// It was to start once.
+    /// Whether this is a one-off run.
     once: bool,
 }
 
-/// A start that is not answered yet.
+/// A spawn request that has no response yet.
 struct Pending {
     answer: Answer,
     token: String,
@@ -65,7 +66,7 @@ pub(super) struct Driver {
     began: (Instant, Timestamp),
     state: State,
     command: Option<Command>,
-    /// What is started next, once.
+    /// One-off command for the next start.
     once: Option<Command>,
     living: Option<Living>,
     pending: Option<Pending>,
@@ -96,7 +97,7 @@ impl Driver {
         }
     }
 
-    /// Adopts a living child first, and then goes on until it is shut down or let go.
+    /// Adopts the child if it is already running, then supervises it until shutdown or detach.
     pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Message>) {
         self.parts.log.followed().await;
         self.adopt().await;
@@ -107,7 +108,7 @@ impl Driver {
                 break self.ending.take();
             }
             let deadline = self.state.deadline(&self.parts.limits);
-            // Every arm may be dropped half-way: each waits for something that stays true, or stays queued.
+            // Every arm is cancel-safe: it waits for a condition that stays true or a message that stays queued.
             tokio::select! {
                 message = inbox.recv() => match message {
                     Some(Message::Want(want)) => self.want(want),
@@ -126,7 +127,7 @@ impl Driver {
         };
         self.leave().await;
         if let Some(done) = done {
-            // The one who asked may have given up.
+            // The caller may have timed out.
             let _ = done.send(());
         }
     }
@@ -223,7 +224,7 @@ impl Driver {
         }
     }
 
-    /// A process that lives unwatched could not be told from none: it must not.
+    /// Kills a process that cannot be watched, because the supervisor would not notice its exit.
     async fn cannot_watch(&mut self, token: String, err: &std::io::Error) {
         let message = format!("cannot watch the process: {err}");
         tracing::warn!(child = self.parts.name, message);
@@ -244,7 +245,8 @@ impl Driver {
             _ => tracing::warn!(child, pid, code, signal, "exited"),
         }
         blocking(move || {
-            // First what can be waited for: whoever dies has no environment any more, but may still have a port.
+            // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
+            // found by its environment but may still hold a port.
             adopt::sweep(&token);
             process.bury();
         })
@@ -291,7 +293,7 @@ impl Driver {
     fn spawn(&mut self) {
         let once = self.once.is_some();
         let Some(command) = self.once.take().or_else(|| self.command.clone()) else {
-            // One that was adopted has ended before anybody said how it is started: that is waited for.
+            // An adopted child exited before its command was set. Wait for the command.
             self.state.phase = Phase::Idle;
             return;
         };
@@ -316,10 +318,10 @@ impl Driver {
         blocking(move || records.set(&name, record)).await;
     }
 
-    /// Leaves everything as the next agent wants to find it.
+    /// Finishes a pending spawn and saves the log position, so that the next agent can take over.
     async fn leave(self) {
         if let Some(pending) = self.pending {
-            // Its record is written before it is answered.
+            // The spawner writes the record before it responds.
             let _ = pending.answer.await;
         }
         self.parts.log.close().await;
@@ -373,7 +375,7 @@ impl Driver {
     }
 }
 
-/// Runs `work` where it may block; `None` only while the runtime ends.
+/// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panics.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     tokio::task::spawn_blocking(work).await.ok()
 }

@@ -1,31 +1,32 @@
-//! The times and sizes of supervision, as one value so that tests can shrink them.
+//! Timeouts and size limits of supervision, grouped so that tests can reduce them.
 
 use std::time::Duration;
 
-/// Times and counts of one child's supervision.
+/// Timeouts and thresholds for supervising one child.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Limits {
-    /// The first wait before another start.
+    /// Initial backoff before a restart.
     pub backoff_first: Duration,
-    /// The longest wait, and about the pace of a crash loop.
+    /// Maximum backoff, and the approximate restart interval in a crash loop.
     pub backoff_max: Duration,
-    /// So long healthy without a break: its past exits are forgiven.
+    /// Duration of uninterrupted health after which the backoff and the exit history are reset.
     pub healthy_reset: Duration,
-    /// So many exits within [`Limits::crash_window`] are a crash loop.
+    /// Number of exits within [`Limits::crash_window`] that counts as a crash loop.
     pub crash_exits: usize,
     /// See [`Limits::crash_exits`].
     pub crash_window: Duration,
-    /// From TERM to KILL.
+    /// Grace period between SIGTERM and SIGKILL.
     pub grace: Duration,
-    /// A TERM unanswered for so long is reported.
+    /// Time after which a child that has not exited on SIGTERM is reported as ignoring it.
     pub term_patience: Duration,
-    /// How long a shutdown waits for the end of a killed child.
+    /// Maximum time that a shutdown waits for a killed child to exit.
     pub kill_wait: Duration,
     pub log: LogLimits,
 }
 
 impl Limits {
-    /// The wait after the end of a child that has been healthy for [`Limits::healthy_reset`]: long enough to tell why it ended.
+    /// Returns the backoff for a child that exits after being healthy for [`Limits::healthy_reset`]. It is just long
+    /// enough to determine the cause of the exit.
     pub fn backoff_proven(&self) -> Duration {
         self.backoff_first / 20
     }
@@ -47,29 +48,29 @@ impl Default for Limits {
     }
 }
 
-/// Sizes and rates of a child's log.
+/// Size and rate limits of a child's log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogLimits {
-    /// The live file is set aside once it is larger; an old one is a quarter larger at most.
+    /// Size in bytes above which the live file is rotated. A rotated file is at most 25 % larger.
     pub file_bytes: u64,
-    /// Files kept in all: the live one and the old ones.
+    /// Total number of files kept, including the live one.
     pub files: u32,
-    /// How often the live file is looked at; ten times as often while much arrives, a fifth as often where nothing has been
-    /// written for long.
+    /// Poll interval of the live file. It is divided by ten under heavy output, and multiplied by five after a long
+    /// time without output.
     pub poll: Duration,
-    /// Longer lines are cut.
+    /// Maximum line length in bytes. Longer lines are truncated.
     pub line_bytes: usize,
-    /// Lines kept for the health report.
+    /// Number of lines kept for the health report.
     pub tail_lines: usize,
-    /// Each of them is cut to so many characters.
+    /// Maximum length of each of those lines, in characters.
     pub tail_chars: usize,
-    /// So many lines a second are forwarded, the rest is counted.
+    /// Maximum number of lines forwarded per second. Further lines are only counted.
     pub lines_per_second: u32,
-    /// More bytes than this within a second are a flood.
+    /// Bytes per second above which the output counts as a flood.
     pub flood_bytes: u64,
     /// How long a flood stays reported.
     pub flood_hold: Duration,
-    /// More unread bytes than this are skipped, but for the last of them.
+    /// Maximum backlog in bytes. A larger backlog is skipped, except for its end.
     pub unread_max: u64,
 }
 

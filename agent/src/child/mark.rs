@@ -1,9 +1,10 @@
-//! The mark that a start is under way: a lock taken before the fork, whose descriptor the forked process keeps
-//! until its exec closes it.
+//! The spawn lock, which shows that a spawn is in progress. It is taken before the fork, and the forked process holds
+//! its descriptor until exec closes it.
 //!
-//! Between fork and exec a process has no token yet. If its agent is killed just then it lives on and executes
-//! the program a moment later, unseen by an agent that has looked too early. So the next agent looks only once it
-//! has the mark: then every start of the last one has either its token or an end.
+//! Between fork and exec a process does not carry its environment token yet. If the agent is killed at that point, the
+//! process survives and executes the program a moment later, and a new agent that scanned too early would miss it. The
+//! new agent therefore scans only after it has acquired the lock. By then, every process that the previous agent forked
+//! either has its token or has exited.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,16 +16,17 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-/// How long an exec may take that nobody waits for any more: the program may lie on a slow disk.
+/// Maximum wait for the exec of a process that a previous agent forked. The binary may be on a slow disk.
 const EXEC_WAIT: Duration = Duration::from_secs(10);
 
-/// Holds the mark until it is dropped and every process that was forked meanwhile has come to its exec.
+/// Guard of the spawn lock. The lock is held until the guard is dropped and every process forked in the meantime has
+/// called exec.
 #[derive(Debug)]
 pub(super) struct Mark {
     _file: File,
 }
 
-/// Takes the mark at `path`; `None`: a start is under way.
+/// Tries to take the spawn lock at `path`. Returns `None` if a spawn is in progress.
 #[expect(
     clippy::disallowed_methods,
     reason = "no lock that anybody waits for: it tells whether a descriptor is still open in a forked process"
@@ -38,7 +40,7 @@ pub(super) fn take(path: &Path) -> io::Result<Option<Mark>> {
     }
 }
 
-/// Waits until no start is under way, but not for ever.
+/// Waits, with a timeout, until no spawn is in progress.
 pub(super) async fn clear(path: &Path) {
     let until = Instant::now() + EXEC_WAIT;
     loop {
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_under_way_is_waited_for_and_not_for_ever() {
+    async fn wait_for_a_held_spawn_lock_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.lock");
         let mark = take(&path).unwrap();

@@ -1,5 +1,5 @@
-//! Child processes of the agent: started, followed, ended, and found again by the next agent. Which programs
-//! they are is not known here.
+//! Supervises the agent's child processes: starts, watches and stops them, and adopts those of a previous agent. This
+//! module does not know which programs they are.
 //!
 //! ```text
 //!   SupervisorHandle ──► driver (one task a child) ──► machine: decides, pure
@@ -8,10 +8,10 @@
 //!                     (one thread)      (one thread)
 //! ```
 //!
-//! A child outlives its agent, unless it is shut down. At any instant a kill of the agent leaves it in a state
-//! that the next agent finds: by `children.json`, else by the token in the child's environment. What the module
-//! may touch: `<runtime_dir>/children.{json,lock}`, `<state_dir>/log/` and `instance`, and processes that carry a
-//! token of theirs.
+//! A child outlives its agent unless it is shut down explicitly. Whenever the agent is killed, the next agent can find
+//! the child through `children.json` or, failing that, through the token in the child's environment. The module touches
+//! only `<runtime_dir>/children.{json,lock}`, `<state_dir>/log/`, `<state_dir>/instance`, and processes that carry one
+//! of this installation's tokens.
 
 mod adopt;
 mod command;
@@ -46,8 +46,8 @@ use self::record::Records;
 use self::spawn::Spawner;
 use crate::fault::{Fault, chain};
 
-/// What the children of one agent have in common. Made once; the threads that start processes and read their logs live as
-/// long as it and its supervisors do.
+/// Resources shared by all children of one agent. Created once. The spawner thread and the log thread run as long as
+/// this value or any of its supervisors exists.
 #[derive(Debug)]
 pub struct Children {
     state_dir: PathBuf,
@@ -60,12 +60,11 @@ pub struct Children {
 }
 
 impl Children {
-    /// `env` is what every child has in its environment, see [`inherited`]. Only one agent at a time may do this
-    /// with a state_dir.
+    /// Loads the pid records and starts the spawner and log threads. `env` is the base environment of every child (see
+    /// [`inherited`]). Only one agent at a time may open a given `state_dir`.
     ///
     /// # Errors
-    /// `state_dir` where the directory of the logs or the installation's id cannot be made, or the thread not be
-    /// started.
+    /// Fails with `state_dir` if the log directory or the instance id cannot be created, or a thread cannot be started.
     pub fn open(state_dir: &Path, runtime_dir: &Path, env: Vec<(OsString, OsString)>) -> Result<Self, Fault> {
         log::make_dir(state_dir).map_err(|err| {
             let dir = state_dir.join("log");
@@ -87,18 +86,19 @@ impl Children {
         })
     }
 
-    /// The same, whose lines are heard so from now on.
+    /// Sets the log filter for supervisors that are created from now on.
     pub fn heard_by(self, ears: Ears) -> Self {
         Self { ears, ..self }
     }
 
-    /// Supervises the child `name`, which also names its log: it is adopted if it lives, and else waits for what
-    /// is wanted of it. One supervisor a name at a time; within a tokio runtime.
+    /// Starts a supervisor for the child `name`, which is also the name of its log. The supervisor adopts the child if
+    /// it is running, and otherwise waits for a desired state. Only one supervisor per name may exist at a time. Must
+    /// be called within a tokio runtime.
     pub fn supervise(&self, name: &str, limits: Limits) -> SupervisorHandle {
         self.supervise_behind(None, name, limits)
     }
 
-    /// The same of a child that is started only where `gate` lets it.
+    /// Starts a supervisor with an optional pre-start hook, `gate`, which can refuse each start.
     pub fn supervise_behind(&self, gate: Option<Gate>, name: &str, limits: Limits) -> SupervisorHandle {
         let log_path = log::path(&self.state_dir, name);
         let log =

@@ -1,9 +1,8 @@
-//! One process, held by a pidfd: its end is awaited and signals are sent without ever meeting another process
-//! that got the same pid.
+//! A process held by a pidfd, so that waiting and signalling never affect another process that reused the pid.
 //!
-//! It does not rest on `std::process::Child`: after an exec of the agent its children are still its children,
-//! and nobody has the `Child` any more. Of a process that another parent has reaped (the agent that started it
-//! died) only the end is known, not the code.
+//! This does not use `std::process::Child`, because the agent keeps its children across its own exec but loses the
+//! `Child` values. If the agent that started a process has died, another parent reaps it, and its exit status is
+//! unknown.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,20 +16,20 @@ use tokio::io::unix::AsyncFd;
 
 use super::record::ProcessId;
 
-/// How a process ended; both `None` where nobody knows.
+/// Exit status of a process. Both fields are `None` if it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Exit {
     pub(super) code: Option<i32>,
     pub(super) signal: Option<i32>,
 }
 
-/// A pidfd of `pid`.
+/// Opens a pidfd for `pid`.
 pub(super) fn open(pid: i32) -> io::Result<OwnedFd> {
     let pid = Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
     Ok(pidfd_open(pid, PidfdFlags::NONBLOCK)?)
 }
 
-/// KILL, through a pidfd. One that is gone is no failure.
+/// Sends SIGKILL through a pidfd. Succeeds if the process has already exited.
 pub(super) fn kill(fd: impl AsFd) -> io::Result<()> {
     match pidfd_send_signal(fd, Signal::KILL) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -38,14 +37,14 @@ pub(super) fn kill(fd: impl AsFd) -> io::Result<()> {
     }
 }
 
-/// Is the process behind `fd` gone, or gone within `wait`? A zombie is gone.
+/// Returns whether the process behind `fd` has exited or exits within `wait`. A zombie counts as exited.
 pub(super) fn gone(fd: impl AsFd, wait: std::time::Duration) -> bool {
     let wait = Timespec::try_from(wait).ok();
     let fd = fd.as_fd();
     poll(&mut [PollFd::new(&fd, PollFlags::IN)], wait.as_ref()).is_ok_and(|ready| ready > 0)
 }
 
-/// A living child.
+/// A running child process.
 #[derive(Debug)]
 pub(super) struct Process {
     id: ProcessId,
@@ -54,7 +53,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Takes over the process `id`, whose pidfd is `fd`. Called within a tokio runtime.
+    /// Wraps the process `id` and its pidfd `fd`. Must be called within a tokio runtime.
     #[expect(
         deprecated,
         reason = "its successor is unsafe, which this workspace forbids; an OwnedFd keeps what that one asks for"
@@ -69,7 +68,8 @@ impl Process {
         self.id.pid.unsigned_abs()
     }
 
-    /// Waits for its end. It stays a zombie, and its pid its own, until [`Process::bury`]. Cancel-safe.
+    /// Waits for the process to exit. It remains a zombie, which reserves its pid, until [`Process::bury`].
+    /// Cancel-safe.
     pub(super) async fn exited(&self) -> Exit {
         loop {
             let ready = self.fd.readable().await;
@@ -82,7 +82,7 @@ impl Process {
         }
     }
 
-    /// Asks it, and not its group, to end.
+    /// Sends SIGTERM to the process but not to its group.
     pub(super) fn term(&self) -> io::Result<()> {
         match pidfd_send_signal(self.fd.get_ref(), Signal::TERM) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -90,31 +90,32 @@ impl Process {
         }
     }
 
-    /// Kills it, and its group where that is safe: only an own child's pid, and so its group's, cannot have been
-    /// given to others. What an adopted one leaves behind is found by its token.
+    /// Kills the process, and also its group if it is a child of this process. Only then is it certain that the pid,
+    /// and so the group id, has not been reused. The leftovers of an adopted process are found by their token.
     pub(super) fn kill(&self) -> io::Result<()> {
         kill(self.fd.get_ref())?;
         self.kill_group();
         Ok(())
     }
 
-    /// After [`Process::exited`]: kills what is left of its group, and reaps it.
+    /// Kills the rest of the process group and reaps the process. Call it after [`Process::exited`].
     pub(super) fn bury(self) {
         self.kill_group();
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-        // Not ours: its parent reaps it.
+        // This fails if the process has another parent, which then reaps it.
         let _ = waitid(WaitId::PidFd(self.fd.get_ref().as_fd()), options);
     }
 
     fn kill_group(&self) {
         if let Some(group) = Pid::from_raw(self.id.pid).filter(|_| self.own) {
-            // Nobody left in it is the usual case.
+            // This usually fails because the group is empty.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
-/// How it ended, leaving it a zombie; `Ok(None)`: it lives; ECHILD: not our child.
+/// Returns the exit status without reaping the process, or `Ok(None)` if it is running. Fails with `ECHILD` if it is
+/// not a child of this process.
 fn peek(fd: &OwnedFd) -> rustix::io::Result<Option<Exit>> {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     let status = waitid(WaitId::PidFd(fd.as_fd()), options)?;
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_alive_and_nobodys_child_of_ours() {
+    fn own_process_is_alive_and_not_a_child() {
         let pid = std::process::id().cast_signed();
         let fd = open(pid).unwrap();
         assert!(!gone(&fd, std::time::Duration::ZERO));

@@ -1,8 +1,7 @@
-//! `children.json` (0600, in runtime_dir): which processes are the agent's children, for the agent that comes
-//! after it.
+//! `children.json` (mode 0600, in `runtime_dir`): records the agent's child processes for the next agent.
 //!
-//! A child is recorded before it is spawned, with its token and no pid, and again with its pid. The file
-//! makes adoption exact; it is not needed for it (see [`super::adopt`]), so a lost or damaged one is no fault.
+//! A child is recorded twice: with its token before it is spawned, and with its pid afterwards. The file makes adoption
+//! exact but is not required for it (see [`super::adopt`]), so a lost or damaged file is not an error.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,20 +11,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{self, FileError};
 
-/// One child.
+/// The record of one child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// What it carries in its environment.
+    /// Token in the child's environment.
     pub(super) token: String,
-    /// The boot it belongs to: a pid means nothing after the next.
+    /// Id of the boot in which the child was started. A pid is meaningless after a reboot.
     pub(super) boot_id: String,
     /// The command's digest.
     pub(super) command: String,
-    /// The process; `None` from before the spawn until it is known.
+    /// The process, or `None` until the spawn has completed.
     pub(super) process: Option<ProcessId>,
 }
 
-/// A process, told apart from a later one with the same pid.
+/// Identifies a process uniquely, even if its pid is reused later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessId {
     pub(super) pid: i32,
@@ -33,7 +32,7 @@ pub(super) struct ProcessId {
     pub(super) start_time: u64,
 }
 
-/// The file, and what it says.
+/// The records file and its cached contents.
 #[derive(Debug)]
 pub(super) struct Records {
     path: PathBuf,
@@ -47,7 +46,7 @@ struct Text {
 }
 
 impl Records {
-    /// Reads `path`; what cannot be read is said in the log and taken as empty.
+    /// Reads `path`. An unreadable or damaged file is logged and treated as empty.
     pub(super) fn open(path: PathBuf) -> Self {
         let children = match std::fs::read(&path) {
             Ok(bytes) => parse(&bytes).unwrap_or_else(|err| {
@@ -68,7 +67,7 @@ impl Records {
         children.get(name).cloned()
     }
 
-    /// Records child `name`, or with `None` takes it out. A failure is said in the log and held back by nothing.
+    /// Sets the record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
     pub(super) fn set(&self, name: &str, record: Option<Record>) {
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         if children.get(name) == record.as_ref() {
@@ -109,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_for_the_next_agent_and_taken_out() {
+    fn records_and_removals_persist_across_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.json");
         Records::open(path.clone()).set("engine", Some(record()));
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_empty_and_is_written_anew() {
+    fn damaged_file_reads_as_empty_and_is_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.json");
         for damaged in ["", "{", "[]", "{\"version\":1,\"children\":{\"engine\":{}}}"] {

@@ -1,9 +1,9 @@
-//! Starts processes, all from one thread that lives as long as anyone may ask: what the kernel ties to a child's
-//! parent (the parent-death signal) it ties to the thread that forked, and tokio's threads come and go. And a
-//! program on a file system that hangs blocks this thread alone.
+//! Spawns all child processes from one long-lived thread. The kernel ties the parent-death signal to the thread that
+//! forked, and tokio's threads are short-lived. A dedicated thread also means that a binary on a hung file system
+//! blocks nothing else.
 //!
-//! A child gets a process group of its own, /dev/null for stdin, and its log file for the rest, opened with
-//! O_APPEND. It keeps nothing of the agent open, so that neither notices the other's death.
+//! A child gets its own process group, `/dev/null` as stdin, and its log file (opened with `O_APPEND`) as stdout and
+//! stderr. It keeps none of the agent's descriptors open, so neither is affected when the other dies.
 
 use std::ffi::OsString;
 use std::io;
@@ -28,53 +28,54 @@ use crate::account::Account;
 use crate::fault::Fault;
 use crate::signals::unblocked;
 
-/// What tells a program where it may write files of its own. The agent's /tmp goes with the agent.
+/// Variables that name the directories in which a program may write its own files. The agent's private `/tmp` is
+/// removed when the agent stops.
 const HOMES: [&str; 2] = ["HOME", "TMPDIR"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnErrorKind {
     Missing,
-    /// The program is a directory or another thing that is no file.
+    /// The program path is not a regular file, for example a directory.
     NotAFile,
-    /// The program's file has no right to be executed.
+    /// The program file has no execute permission.
     NotExecutable,
-    /// The file is no program for this machine.
+    /// The file is not a valid executable for this machine.
     WrongFormat,
-    /// The interpreter or the loader that the program names is not there.
+    /// The interpreter or dynamic loader that the program names does not exist.
     InterpreterMissing,
-    /// The system refuses it otherwise: a mount with noexec, a security module.
+    /// Execution is denied for another reason, such as a `noexec` mount or a security module.
     Permission,
-    /// The file is being written.
+    /// The file is open for writing.
     Busy,
     WorkingDirectory,
     /// The log file cannot be opened.
     Log,
-    /// Who asked for it does not let it start now.
+    /// The pre-start hook or the setup of the service user refused the start.
     Withheld(Reason),
-    /// The system refuses it for want of memory, processes or the like.
+    /// Any other failure, such as running out of memory or processes.
     Other,
 }
 
-/// A command that could not be started, said in full: the same text goes to the log and to /health.
+/// A failure to start a command. The same message appears in the log and in `/health`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct SpawnError {
     pub kind: SpawnErrorKind,
-    /// Names the file and what the system said; a fragment for a person.
+    /// Human-readable message that names the file and the cause.
     pub message: String,
 }
 
 pub(super) struct Launch {
     pub(super) name: String,
     pub(super) command: Command,
-    /// The token it will carry.
+    /// Token to put in the child's environment.
     pub(super) token: String,
     pub(super) log: PathBuf,
-    /// Asked first.
+    /// Hook to run before the spawn.
     pub(super) gate: Option<Gate>,
 }
 
-/// Asked before each start, in the thread that starts: it may block, and may say no.
+/// A pre-start hook. It runs on the spawner thread before each start, may block, and may refuse the start.
 #[derive(Clone)]
 pub struct Gate(Arc<Question>);
 
@@ -85,7 +86,7 @@ impl Gate {
         Self(Arc::new(ask))
     }
 
-    /// The same question, once `ready` has returned.
+    /// Returns a hook that calls `ready` first and then this hook.
     pub fn after(self, ready: impl Fn() + Send + Sync + 'static) -> Self {
         Self::new(move |command| {
             ready();
@@ -102,14 +103,14 @@ pub(super) struct Started {
 
 type Reply = oneshot::Sender<Result<Started, SpawnError>>;
 
-/// The thread's handle. The thread ends with the last of them, after the orders it has.
+/// Handle of the spawner thread. The thread exits once all handles are dropped and its queue is empty.
 #[derive(Debug, Clone)]
 pub(super) struct Spawner {
     orders: mpsc::Sender<(Launch, Reply)>,
 }
 
 impl Spawner {
-    /// Starts the thread. `base` is what every child has in its environment.
+    /// Starts the thread. `base` is the base environment of every child.
     pub(super) fn start(
         records: Arc<Records>,
         mark: PathBuf,
@@ -119,17 +120,17 @@ impl Spawner {
         let (orders, inbox) = mpsc::channel::<(Launch, Reply)>();
         std::thread::Builder::new().name("spawner".to_owned()).spawn(move || {
             for (launch, reply) in inbox {
-                // Nobody waits any more: the child is in the records, and the next agent's.
+                // If the requester is gone, the child is still recorded and the next agent adopts it.
                 let _ = reply.send(thread.start(&launch));
             }
         })?;
         Ok(Self { orders })
     }
 
-    /// Orders a start. The answer comes even if nobody waits for it; then the child is recorded, and lives.
+    /// Requests a spawn. The child is started and recorded even if the receiver is dropped.
     pub(super) fn launch(&self, launch: Launch) -> oneshot::Receiver<Result<Started, SpawnError>> {
         let (reply, answer) = oneshot::channel();
-        // A failed send drops the reply, which is an answer too.
+        // A failed send drops the reply sender, which the receiver sees as an error.
         let _ = self.orders.send((launch, reply));
         answer
     }
@@ -142,7 +143,8 @@ struct Thread {
 }
 
 impl Thread {
-    /// Records, spawns, records again: a kill between any two leaves a child that its token finds.
+    /// Writes the record, spawns the child and adds its pid to the record. If the agent is killed between these steps,
+    /// the child can still be found by its token.
     fn start(&self, launch: &Launch) -> Result<Started, SpawnError> {
         let mut record = Record {
             token: launch.token.clone(),
@@ -172,7 +174,8 @@ impl Thread {
             message: format!("cannot open the log {}: {err}", launch.log.display()),
         })?;
         let log2 = log.try_clone().map_err(|err| refused(command, &err))?;
-        // Held by the child as well, until its exec; without it only a kill at this very moment goes unseen.
+        // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
+        // this spawn.
         let _mark = mark::take(&self.mark)
             .inspect_err(|err| tracing::warn!(path = %self.mark.display(), %err, "cannot mark a start"));
         let mut process = std::process::Command::new(&command.program);
@@ -180,7 +183,7 @@ impl Thread {
             .args(&command.args)
             .env_clear()
             .envs(self.base.iter().cloned())
-            // First: nothing that the agent sets is overridden.
+            // The operator's variables come before those that the agent sets below, so they cannot override them.
             .envs(command.gifts.env.iter().map(|(name, value)| (name, value.expose())))
             .envs(account.into_iter().flat_map(|account| HOMES.map(|name| (name, &account.home))))
             .envs(command.env.iter().cloned())
@@ -191,7 +194,7 @@ impl Thread {
             .stderr(log2)
             .process_group(0);
         if let Some(account) = account {
-            // With them go all other groups and every capability.
+            // This also drops all supplementary groups and capabilities.
             process.gid(account.gid).uid(account.uid);
         }
         let child = unblocked(|| process.spawn()).flatten().map_err(|err| refused(command, &err))?;
@@ -199,14 +202,16 @@ impl Thread {
     }
 }
 
-/// A pidfd in place of the `Child`. It is not reaped before its pidfd says so, so the pid is its own all the while.
+/// Replaces the `Child` with a pidfd. The pid cannot be reused in between, because the process is not reaped until the
+/// pidfd reports its exit.
 fn hold(mut child: std::process::Child) -> io::Result<Started> {
     let pid = child.id().cast_signed();
     let held = process::open(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
     match held {
         Ok((fd, start_time)) => Ok(Started { id: ProcessId { pid, start_time }, fd }),
         Err(err) => {
-            // Out of descriptors, say. One that cannot be watched must not live beside the next.
+            // The agent may be out of descriptors. Kill a process that cannot be watched, so that it does not run
+            // alongside its replacement.
             let _ = child.kill().and_then(|()| child.wait());
             Err(err)
         }
@@ -230,7 +235,8 @@ fn refused(command: &Command, err: &io::Error) -> SpawnError {
     SpawnError { kind, message }
 }
 
-/// The error alone does not say whether program, interpreter or directory is meant.
+/// Classifies a spawn error. The errno alone does not show whether it concerns the program, its interpreter or the
+/// working directory.
 fn kind(command: &Command, err: &io::Error) -> SpawnErrorKind {
     use rustix::io::Errno;
 

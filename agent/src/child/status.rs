@@ -1,43 +1,44 @@
-//! What a supervisor tells of its child.
+//! The status that a supervisor publishes for its child.
 
 use forest_core::health::LastExit;
 use jiff::Timestamp;
 
 use super::spawn::SpawnError;
 
-/// A child as its supervisor sees it.
+/// Status of a child as observed by its supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ChildStatus {
-    /// Where it is.
+    /// Lifecycle phase.
     pub phase: ChildPhase,
-    /// Starts after the first, since this agent began.
+    /// Number of restarts since this agent started.
     pub restarts: u64,
-    /// How it ended the last time; of an adopted one only the time is known.
+    /// The most recent exit. For a child adopted from a dead agent, only the time is known.
     pub last_exit: Option<LastExit>,
-    /// The last process that ended of those that were to start once; see [`super::Want::Once`].
+    /// Pid of the most recent one-off run that has exited (see [`super::Want::Once`]).
     pub ended_once: Option<u32>,
-    /// It ended too often in too short a time; until it was healthy for long. It is tried on slowly.
+    /// Whether the child exited too often in a short time and is being restarted slowly. Cleared by a long healthy run.
     pub crash_loop: bool,
-    /// It did not answer TERM; from some seconds after it until the next start.
+    /// Whether the child ignored SIGTERM. Set a few seconds after the signal and cleared at the next start.
     pub ignores_term: bool,
-    /// Why the last start was refused; `None` once one succeeds.
+    /// Error of the last failed start, or `None` once a start succeeds.
     pub spawn_error: Option<SpawnError>,
-    /// The running process was started by an earlier agent.
+    /// Whether the running process was started by a previous agent.
     pub adopted: bool,
-    /// It runs another command than is wanted now, or nobody knows which; the next start takes the wanted one.
+    /// Whether the running command is unknown or differs from the desired one. The next start uses the desired command.
     pub pending_change: bool,
-    /// Its last lines, oldest first, printable, each of bounded length.
+    /// The last log lines, oldest first, sanitized and truncated.
     pub log_tail: Vec<String>,
-    /// The same when one ended the last time.
+    /// The log tail at the time of the most recent exit.
     pub last_words: Vec<String>,
-    /// Of its present run, or the last one, how it began and what matters for as long as that lasts; see `Ears`.
+    /// Significant log lines of the current or most recent run, beginning with its start line. The log filter selects
+    /// them.
     pub telling: Vec<String>,
-    /// It writes more than anyone can read.
+    /// Whether the child's output exceeds the flood threshold.
     pub log_flood: bool,
 }
 
 impl ChildStatus {
-    /// Its pid while it lives and nobody asked it to end.
+    /// Returns the pid if the child is running and has not been asked to stop.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         match self.phase {
@@ -47,38 +48,39 @@ impl ChildStatus {
     }
 }
 
-/// Where a child is. Times are those of the clock when the agent began, plus what has passed since.
+/// Lifecycle phase of a child. Timestamps are the wall-clock time at which the supervisor started plus the monotonic
+/// time since.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum ChildPhase {
-    /// Nothing was wanted yet, and no living child was found.
+    /// No desired state has been set, and no running child was found.
     #[default]
     Idle,
-    /// It is being started.
+    /// The child is being started.
     Starting,
-    /// It lives.
+    /// The child is running.
     Running {
-        /// Its pid.
+        /// Process id.
         pid: u32,
-        /// Since when, as far as this agent knows.
+        /// Time at which this agent started or adopted the child.
         since: Timestamp,
     },
-    /// It ended or could not be started, and will be tried again.
+    /// The child exited or failed to start, and will be retried.
     Backoff {
-        /// When.
+        /// Time of the next attempt.
         until: Timestamp,
-        /// Failures in a row.
+        /// Number of consecutive failures.
         attempt: u32,
     },
-    /// It was asked to end.
+    /// The child has been asked to stop.
     Stopping {
-        /// When.
+        /// Time at which SIGTERM was sent.
         since: Timestamp,
-        /// Why; `None`: another takes its place.
+        /// Reason for the stop, or `None` if the process is being replaced.
         reason: Option<String>,
     },
-    /// It ended as wanted, or was never to start.
+    /// The child was stopped on request, or was requested not to start.
     Stopped {
-        /// Why.
+        /// Reason for the stop.
         reason: String,
     },
 }

@@ -1,7 +1,7 @@
 //! The handle of one child's supervisor.
 //!
-//! The child outlives its supervisor in every case but one, [`SupervisorHandle::shutdown`]. An agent that is
-//! killed leaves it running, and the next one adopts it.
+//! The child outlives its supervisor unless [`SupervisorHandle::shutdown`] is called. If the agent is killed, the child
+//! keeps running and the next agent adopts it.
 
 use forest_core::reason::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -14,29 +14,30 @@ use crate::fault::Fault;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Want {
-    /// It runs, by this command. A living one is never restarted for another command.
+    /// Keep the child running with this command. A running child is not restarted when the command changes.
     Run(Command),
     Stop {
-        /// Why: a fragment for a person.
+        /// Human-readable reason.
         reason: String,
     },
-    /// This process of it makes way for the next: TERM, after the grace KILL, and a start as after any other end.
+    /// Restart this process: SIGTERM, SIGKILL after the grace period, then a start with the normal backoff.
     Replace {
-        /// Another one that runs by now is left alone.
+        /// Process to replace. The request is ignored if a different process is running by now.
         pid: u32,
     },
-    /// Whoever says this is about to end this process of it for the next one's sake, which starts at once then.
+    /// Announces that the caller is about to stop this process for a planned restart. The replacement starts
+    /// immediately.
     Excuse {
-        /// Another one that runs by now is meant by nobody.
+        /// Process that will be stopped. The request is ignored if a different process is running by now.
         pid: u32,
     },
-    /// One run of another command, which is never started again by itself: whenever and however it ends, what is wanted
-    /// for good comes back in its place at once.
+    /// Run a different command once, without restarting it. However it exits, the regular command starts again
+    /// immediately.
     Once {
-        /// This process makes way for it. `None`: it starts only where nothing runs or will.
+        /// Process to stop for the one-off run. With `None`, the run starts only if the child is idle or stopped.
         instead_of: Option<u32>,
         command: Command,
-        /// Why: a fragment for a person.
+        /// Human-readable reason.
         reason: String,
     },
 }
@@ -49,7 +50,7 @@ pub(super) enum Message {
     Detach(oneshot::Sender<()>),
 }
 
-/// The supervisor of one child. Dropped, it lets go of the child, which lives on.
+/// Handle of one child's supervisor. Dropping it ends supervision and leaves the child running.
 #[derive(Debug)]
 pub struct SupervisorHandle {
     inbox: mpsc::UnboundedSender<Message>,
@@ -58,7 +59,8 @@ pub struct SupervisorHandle {
 }
 
 impl SupervisorHandle {
-    /// Starts the task, within a tokio runtime. It first adopts a living child.
+    /// Starts the supervisor task, which first adopts the child if it is running. Must be called within a tokio
+    /// runtime.
     pub(super) fn start(parts: Parts) -> Self {
         let (inbox, messages) = mpsc::unbounded_channel();
         let (sender, status) = watch::channel(ChildStatus::default());
@@ -67,32 +69,33 @@ impl SupervisorHandle {
         Self { inbox, status, limits }
     }
 
-    /// Says what is wanted; the latest counts. Saying the same again changes nothing.
+    /// Sets the desired state. The latest request wins, and repeating a request changes nothing.
     pub fn want(&self, want: Want) {
-        // The task ends only by what consumes the handle.
+        // The send cannot fail, because only methods that consume the handle stop the task.
         let _ = self.inbox.send(Message::Want(want));
     }
 
-    /// Says whether the child was just seen well; long health makes its past exits forgotten.
+    /// Reports the result of a health probe. A long healthy run resets the child's failure history.
     pub fn healthy(&self, healthy: bool) {
         let _ = self.inbox.send(Message::Healthy(healthy));
     }
 
-    /// Says that what made it fail is gone: a start that is put off comes now.
+    /// Ends the current backoff, because the cause of the failure is gone.
     pub fn retry(&self) {
         let _ = self.inbox.send(Message::Retry);
     }
 
-    /// What is; changes whenever anything of it does.
+    /// Returns a receiver that is notified of every status change.
     pub fn status(&self) -> watch::Receiver<ChildStatus> {
         self.status.clone()
     }
 
-    /// Ends the child: TERM, after the grace KILL of its group; reaped, and its record taken out.
+    /// Stops the child with SIGTERM, and kills its process group after the grace period. Then reaps it and removes its
+    /// record.
     ///
     /// # Errors
-    /// `engine_ignores_term` where it still lives some seconds after KILL (it hangs in the kernel); it stays
-    /// recorded, and the next agent adopts it.
+    /// Fails with `engine_ignores_term` if the child is still alive several seconds after SIGKILL, which means that it
+    /// is stuck in the kernel. It stays recorded, and the next agent adopts it.
     pub async fn shutdown(self) -> Result<(), Fault> {
         let (done, wait) = oneshot::channel();
         let _ = self.inbox.send(Message::Shutdown(done));
@@ -105,12 +108,12 @@ impl SupervisorHandle {
         })
     }
 
-    /// Lets go of the child, for an agent that is about to execute its successor: waits until nothing is being
-    /// started and the record and the log's place are kept.
+    /// Ends supervision and leaves the child running, for an agent that is about to exec its successor. Waits until no
+    /// spawn is pending and the record and log position are saved.
     pub async fn detach(self) {
         let (done, wait) = oneshot::channel();
         let _ = self.inbox.send(Message::Detach(done));
-        // Bounded, for a start can hang with the file system of the program.
+        // A timeout is needed because a spawn hangs if the binary's file system does.
         let _ = tokio::time::timeout(self.limits.kill_wait, wait).await;
     }
 }

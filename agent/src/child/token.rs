@@ -1,21 +1,21 @@
-//! The mark that every child carries in its environment, so that a later agent finds it in /proc without any
-//! file: `FOREST_AGENT_CHILD=<prefix>.<nonce>`. The prefix follows from the installation and the child's name
-//! alone; the nonce tells one start from the next. Children of a child inherit the mark.
+//! The token that every child carries in its environment, so that a later agent can find it in `/proc` without a state
+//! file: `FOREST_AGENT_CHILD=<prefix>.<nonce>`. The prefix depends only on the installation and the child's name. The
+//! nonce distinguishes one start from the next. The child's descendants inherit the token.
 
 pub(super) const VARIABLE: &str = "FOREST_AGENT_CHILD";
 
-/// The part of a token that all starts of child `name` of the installation `instance` share: never a path, for
-/// containers that see each other's processes may each have the same one.
+/// Returns the token prefix shared by all starts of child `name` in the installation `instance`. It is not derived from
+/// a path, because containers that see each other's processes may use the same paths.
 pub(super) fn prefix(instance: &str, name: &str) -> String {
     format!("{instance}-{name}")
 }
 
-/// A token that no other start has.
+/// Returns a new unique token.
 pub(super) fn fresh(prefix: &str) -> String {
     format!("{prefix}.{:016x}", rand::random::<u64>())
 }
 
-/// The token of that prefix in the text of a /proc/PID/environ.
+/// Finds the token with `prefix` in the contents of a `/proc/PID/environ` file.
 pub(super) fn find(environ: &[u8], prefix: &str) -> Option<String> {
     let entries = environ.split(|byte| *byte == 0);
     let mut entries = entries.filter_map(|entry| std::str::from_utf8(entry).ok());
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn found_in_an_environment_by_its_prefix_alone() {
+    fn token_is_found_only_by_its_own_prefix() {
         let prefix = prefix("0123456789abcdef", "engine");
         let token = fresh(&prefix);
         let environ = format!("A=\u{fffd}\0{VARIABLE}={token}\0B=2\0");

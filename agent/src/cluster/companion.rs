@@ -1,7 +1,7 @@
-//! The companion: a nats-server without JetStream that joins a cluster for the time of an order, because nobody
-//! else there has a user of the system account. Only NimsForest's clusters need one.
+//! The admin server: a temporary nats-server without JetStream that joins the cluster to send one system account
+//! request. Only NimsForest clusters need it, because their servers have no system account user.
 //!
-//! It stands where the witness would: an order is given by it only while no witness runs here.
+//! It listens on the witness's ports, so it is used only while no witness runs on this node.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,13 +24,13 @@ use crate::jetstream::monitor::Unanswered;
 use crate::node::{ChildName, Limits, Wants};
 use crate::settings::Settings;
 
-/// Name of its configuration, in runtime_dir.
+/// Name of the admin server's configuration file in `runtime_dir`.
 const FILE_NAME: &str = "companion.conf";
-/// How long it may take to start, join, and have its order answered; it takes a fraction of a second.
+/// Timeout for starting, joining the cluster and getting a response. This normally takes a fraction of a second.
 const VISIT: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_millis(200);
 
-/// How a companion is called.
+/// Handle for starting an admin server.
 #[derive(Debug, Clone)]
 pub struct Companion {
     settings: Arc<Settings>,
@@ -38,18 +38,18 @@ pub struct Companion {
     wants: Wants,
 }
 
-/// The cluster that it is to join.
+/// The cluster that the admin server joins.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
-    /// The name by which NimsForest calls it.
+    /// The cluster name that NimsForest uses.
     pub cluster: &'a str,
-    /// Where the servers of all nodes take routes.
+    /// Route addresses of the servers on all nodes.
     pub routes: &'a [SocketAddr],
     pub address: Address,
     pub record: &'a Record,
 }
 
-/// A companion that was called; dropped, it leaves.
+/// Guard that stops the admin server when dropped.
 struct Visit<'a>(&'a Wants);
 
 impl Drop for Visit<'_> {
@@ -59,21 +59,21 @@ impl Drop for Visit<'_> {
 }
 
 fn dismiss(wants: &Wants, reason: &str) {
-    // Nobody listens only while the agent ends.
+    // Sending fails only while the agent is shutting down.
     let _ = wants.send((ChildName::Companion, Want::Stop { reason: reason.to_owned() }));
 }
 
 impl Companion {
-    /// For this node; `binary` is a nats-server. One that an earlier agent left behind is sent away.
+    /// Creates the handle and stops any admin server left by a previous agent run. `binary` is a nats-server.
     pub fn new(settings: Arc<Settings>, binary: Result<PathBuf, Fault>, wants: Wants) -> Self {
         dismiss(&wants, "nothing is to be ordered");
         Self { settings, binary, wants }
     }
 
-    /// Starts one, lets it carry `order` until that is answered, and ends it.
+    /// Starts an admin server, retries the request `order` through it until that succeeds, and stops the server.
     ///
     /// # Errors
-    /// It cannot be started, does not get through, or the last refusal of the order.
+    /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
     pub async fn carry(
         &self,
         destination: Destination<'_>,
@@ -83,11 +83,11 @@ impl Companion {
         planned.write()?;
         nats_server::check_config(&planned.command, &planned.file).await?;
         let _visit = Visit(&self.wants);
-        // Nobody listens only while the agent ends.
+        // Sending fails only while the agent is shutting down.
         let _ = self.wants.send((ChildName::Companion, Want::Run(planned.command)));
         let (mut link, until) = (Link::default(), Instant::now() + VISIT);
         loop {
-            // It has no routes in its first moments: the order reaches nobody then.
+            // Retry, because the server has no routes just after it starts and the request then has no responders.
             let at = self.settings.witness_listen().client;
             let failed =
                 match link.to(at, Some(destination.record.in_force().sys), Duration::from_secs(1)).await {
@@ -128,7 +128,7 @@ impl Companion {
             }),
         };
         let file = settings.runtime_dir.join(FILE_NAME);
-        // It has no store, and no place where it may write.
+        // The admin server has no store and needs no writable directory.
         let command = nats_server::command(&binary, &file, Path::new("/"));
         let command = command.run_by(settings.engine.user.as_deref(), None);
         Ok(Planned { command, text: config.render(), file, beside: Vec::new() })

@@ -1,12 +1,14 @@
-//! The door of a nats-server that comes back: its clients are let in once it has caught up with the others.
+//! The client gate: keeps clients out of a restarted nats-server until it has caught up with the meta group.
 //!
-//! It learns step by step what the group decided without it. Where one of these steps gave it the only copy of a stream, it
-//! leads that for a moment, and acknowledges what its clients publish. The stream's true leader gets these messages too, but
-//! only where every connection to the others stands already. Measured with three bare servers, a stream that was lowered to
-//! one copy and raised again, and its node killed and started: messages were lost in 18 of 33 returns with 2.12.8, in 4 of 10
-//! with 2.14.6, in none of 12 with 2.15.1, and in none of 15 with 2.12.8 behind a door.
+//! A restarted server replays the meta group decisions that it missed, one at a time. If one of them gave it the only
+//! replica of a stream, it briefly leads that stream and acknowledges what its clients publish. The real stream leader
+//! also receives those messages, but only if all routes are already up.
 //!
-//! The server's configuration includes a file that shuts it before each start; [`keep`] opens it by a reload.
+//! This was measured with three plain servers and a stream that was scaled down to one replica and up again, killing
+//! and restarting its node. Messages were lost in 18 of 33 restarts with 2.12.8, in 4 of 10 with 2.14.6, in 0 of 12
+//! with 2.15.1, and in 0 of 15 with 2.12.8 behind the gate.
+//!
+//! The server configuration includes a file that closes the gate before each start. [`keep`] opens it with a reload.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,14 +33,14 @@ const OPEN: &str = "# open\n";
 
 const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
-/// After the file could not be written, or was not read.
+/// Retry delay after writing the file or reloading the server has failed.
 const AGAIN: Duration = Duration::from_secs(10);
-/// Without a quorum nobody catches up, and what needs none is served all the same.
+/// Maximum wait without a quorum. The server cannot catch up then, but it can serve clients that need no quorum.
 const ALONE: Duration = Duration::from_secs(10);
-/// With one a server catches up; on a machine that is very busy that took more than ten seconds, and messages were lost.
+/// Maximum wait with a quorum. On a very busy machine, catching up took more than ten seconds and messages were lost.
 const TOGETHER: Duration = Duration::from_secs(90);
 
-/// The file, and for whom it is.
+/// The include file that opens or closes the client gate, and the user that must be able to read it.
 #[derive(Debug, Clone)]
 pub struct Door {
     file: PathBuf,
@@ -47,24 +49,25 @@ pub struct Door {
 }
 
 impl Door {
-    /// That of the engine.
+    /// Returns the client gate of this node's engine.
     pub fn new(settings: &Settings) -> Self {
         let (file, engine) = (settings.runtime_dir.join(DOOR), &settings.engine);
         Self { file, user: engine.user.clone(), data_dir: engine.data_dir.clone() }
     }
 
-    /// Before a start: shuts it, unless the server has never been in a group.
+    /// Closes the gate before a start, unless the server has never been in a meta group.
     ///
     /// # Errors
-    /// `state_dir` where it cannot be written, `data_dir` where nobody can tell.
+    /// Fails with `state_dir` if the file cannot be written, and with `data_dir` if the store cannot be inspected.
     pub fn shut(&self) -> Result<(), Fault> {
         self.put(if store::look(&self.data_dir)? == Store::Clustered { SHUT } else { OPEN })
     }
 
-    /// Makes it anew, open, where it is missing or damaged: a server that runs has let its clients in.
+    /// Recreates a missing or damaged file in the open state, because a running server has already admitted its
+    /// clients.
     ///
     /// # Errors
-    /// `state_dir`.
+    /// Fails with `state_dir` if the file cannot be written.
     pub fn hang(&self) -> Result<(), Fault> {
         let said = std::fs::read(&self.file).unwrap_or_default();
         if [SHUT, OPEN].iter().any(|text| said == text.as_bytes()) { Ok(()) } else { self.put(OPEN) }
@@ -75,7 +78,7 @@ impl Door {
     }
 }
 
-/// Opens the door of each server in turn, for as long as the agent lives.
+/// Opens the gate for each new server process. Runs until the agent exits.
 pub async fn keep(settings: Arc<Settings>, mut seen: watch::Receiver<Seen>) {
     let server = |seen: &Seen| seen.engine.pid.filter(|_| seen.runs_server(&settings));
     loop {
@@ -92,7 +95,7 @@ pub async fn keep(settings: Arc<Settings>, mut seen: watch::Receiver<Seen>) {
     }
 }
 
-/// Lets the clients of the server `pid` in as soon as they may come; it may be open already.
+/// Opens the gate of the server `pid` as soon as that is safe. The gate may already be open.
 async fn let_in(settings: &Settings, pid: u32, seen: &watch::Receiver<Seen>) {
     let Ok(monitor) = Monitor::new(ANSWER) else { return };
     let (door, at, log) =
@@ -102,7 +105,7 @@ async fn let_in(settings: &Settings, pid: u32, seen: &watch::Receiver<Seen>) {
         if let Some(varz) = varz(&monitor, settings).await {
             let since = *answers.get_or_insert_with(Instant::now);
             let is_open = varz.max_connections >= 0;
-            // Where there are none, nobody else could have a stream of its.
+            // Without peers, no other server can be the real leader of one of its streams.
             let others = seen.borrow().followed().others.len();
             if is_open
                 || others == 0
@@ -128,18 +131,19 @@ async fn let_in(settings: &Settings, pid: u32, seen: &watch::Receiver<Seen>) {
     }
 }
 
-/// How many servers a route stands to.
+/// Returns the number of distinct servers that this server has a route to.
 async fn routed(monitor: &Monitor, at: SocketAddr) -> usize {
     let routes = monitor.routez(at).await.map(|told| told.routes).unwrap_or_default();
     routes.into_iter().map(|route| route.remote_id).collect::<BTreeSet<_>>().len()
 }
 
-/// How long a server is waited for that has routes to so many, beside so many `others` in its forest.
+/// Returns the maximum wait for a server that has routes to `routed` servers in a forest with `others` other nodes.
 fn patience(others: usize, routed: usize) -> Duration {
     if (routed + 1) * 2 > others + 1 { TOGETHER } else { ALONE }
 }
 
-/// Asked only once the server listens: it keeps the client port of its first answer.
+/// Fetches `/varz` only once the server is listening, because the server caches the client port from its first
+/// response.
 async fn varz(monitor: &Monitor, settings: &Settings) -> Option<Varz> {
     let health = monitor.healthz(settings.listen.monitor).await.ok()?;
     if health.is_starting() {
@@ -157,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_waited_for_while_there_may_be_a_quorum() {
+    fn gate_timeout_is_longer_when_a_quorum_is_reachable() {
         for (others, routed, patience) in [
             (2, 0, ALONE),
             (2, 1, TOGETHER),
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_that_comes_back_to_a_group_finds_it_shut() {
+    fn gate_closes_only_for_a_clustered_store_and_is_recreated_open() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name).display().to_string();
         let text = format!(

@@ -1,7 +1,7 @@
-//! The order in which two servers start that are to elect their first leader: the second once the first takes routes.
+//! Start order for the two servers that elect the first meta leader: the second starts once the first accepts routes.
 //!
-//! One that dials too early tries again only a second later; by then both have called for a vote, and the next one comes
-//! 4 to 9 s after that (measured on 2.15.1).
+//! A server that dials too early retries only after a second. By then both have started an election, and the next one
+//! follows 4 to 9 s later (measured on 2.15.1).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,12 +11,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::jetstream::monitor::dialable;
 
-/// A server that is about to be started takes routes within so long, or later than it is waited for.
+/// Maximum wait for the first server to accept routes.
 const STARTS: Duration = Duration::from_secs(3);
-/// Between two tries to reach its route port.
+/// Interval between attempts to connect to the route port.
 const DIAL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits, for a moment, until a server takes routes at `at`. One that does not come holds nobody back.
+/// Waits briefly for a server to accept routes at `at`. A timeout is ignored, so a missing server does not block the
+/// start.
 pub async fn until_listens(at: SocketAddr) {
     let listens = async {
         while TcpStream::connect(dialable(at)).await.is_err() {

@@ -1,5 +1,6 @@
-//! The front: a nats-server without JetStream that takes clients from outside, each by its own key and with TLS, and is a
-//! member of the cluster like any other server. The engine goes on to take this machine's clients alone, as it is.
+//! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own key.
+//!
+//! It is an ordinary member of the cluster. The engine is unchanged and still accepts only local clients.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,22 +16,22 @@ use crate::engine::{nats_server, routes};
 use crate::node::Limits;
 use crate::settings::Settings;
 
-/// Name of its configuration, in runtime_dir.
+/// Name of the ingress server's configuration file in `runtime_dir`.
 const FILE_NAME: &str = "front.conf";
 
-/// The name of a node's front among the cluster's servers.
+/// Returns the server name of a node's ingress server.
 pub fn name(node: &NodeId) -> String {
     format!("f-{node}")
 }
 
-/// What its start is made of.
+/// Inputs for the ingress server's command line and configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan<'a> {
     pub settings: &'a Settings,
     pub binary: &'a Path,
     pub record: &'a Record,
     pub address: Address,
-    /// Where the engines of all nodes take routes.
+    /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
     pub users: &'a [User],
     pub tls: &'a Tls,
@@ -61,7 +62,7 @@ impl Plan<'_> {
             }),
         };
         let file = settings.runtime_dir.join(FILE_NAME);
-        // It has no store, and no place where it may write.
+        // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &file, Path::new("/"));
         let command = command.run_by(settings.engine.user.as_deref(), None);
         Planned { command, text: config.render(), file, beside: tls.files() }

@@ -1,6 +1,8 @@
-//! The health of the whole forest, gathered by one question: every agent answers a subject of the system account,
-//! through its own server. NimsForest's servers have no user of that account: there each agent is asked over HTTP.
-//! Whoever does not answer in time is named as silent.
+//! Collects the health of the whole forest with one request.
+//!
+//! Every agent subscribes to a subject in the system account through its local server. NimsForest's servers have no
+//! user in that account, so there each agent is queried over HTTP. A node that does not respond in time is reported as
+//! unreachable.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,14 +24,14 @@ use crate::jetstream::monitor::Unanswered;
 use crate::node::{EventRecord, Seen, Snapshot, SysAt};
 use crate::settings::{EngineKind, Settings};
 
-/// How long the slowest answer is waited for.
+/// Timeout for collecting all responses.
 const GATHER: Duration = Duration::from_secs(1);
 const CONNECT: Duration = Duration::from_secs(1);
-/// So many changes each node tells of, the last ones.
+/// Number of recent events that each node includes in its response.
 const EVENTS: usize = 30;
 const RETRY: Duration = Duration::from_secs(1);
 
-/// One agent's part in it: it asks and answers.
+/// One agent's side of the health fan-out. It both sends and serves requests.
 #[derive(Debug, Clone)]
 pub struct Gatherer {
     settings: Arc<Settings>,
@@ -51,7 +53,7 @@ impl Gatherer {
         format!("forest-agent.{}.health", self.settings.forest)
     }
 
-    /// Answers, for ever: also when the server was away in between.
+    /// Serves health requests forever, reconnecting after the server has been down.
     pub async fn answer(self) {
         loop {
             let user = self.user();
@@ -59,7 +61,7 @@ impl Gatherer {
                 && let Ok(mut questions) = api.client().subscribe(self.subject()).await
             {
                 let mut seen = self.seen.clone();
-                // By credentials that are replaced it would be refused for ever.
+                // Reconnect when the credentials are rotated, because the old ones would be rejected forever.
                 let mut others = pin!(seen.wait_for(|seen| user_of(&self.settings, seen) != user));
                 while let Some(question) = tokio::select! {
                     question = questions.next() => question,
@@ -67,7 +69,7 @@ impl Gatherer {
                 } {
                     let Some(reply) = question.reply else { continue };
                     let body = written(&self.own());
-                    // The asker may be gone by now.
+                    // The requester may have disconnected by now.
                     let _ = api.client().publish(reply, body.into()).await;
                 }
             }
@@ -120,7 +122,7 @@ impl Gatherer {
         };
         answers.insert(own.report.node_id.clone(), Some(own));
         if self.settings.engine.kind == EngineKind::NatsServer {
-            // What was not asked has not answered, which is what is told.
+            // If the request fails, the other nodes are reported as unreachable.
             let _ = self.ask(&mut answers).await;
         }
         answers
@@ -148,7 +150,7 @@ fn read(body: &[u8]) -> Option<Told> {
     Some(Told { report, events })
 }
 
-/// Another node, at its agent's own port; what answers as somebody else is not it.
+/// Queries another node's agent over HTTP. A report with a different node id is discarded.
 async fn ask_over_http(node: Node) -> (String, Option<Told>) {
     let asked = async { tokio::join!(client::health(node.agent()), client::events(node.agent())) };
     let (report, events) = match timeout(GATHER, asked).await {

@@ -17,22 +17,23 @@ use crate::settings::{EngineKind, Settings};
 const ORDER: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
-/// So long a server that has just been started may take to have all that the leader has.
+/// Timeout for a newly started server to catch up with the meta leader and become the leader.
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Who leads the group of a server that has just been upgraded.
+/// The outcome of checking the meta leader's version after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lead {
-    /// One that is at least as new.
+    /// No transfer was needed.
     New,
-    /// The same, in place of this older one.
+    /// Leadership moved away from the named older server.
     TakenFrom(String),
 }
 
-/// Lets the server of this node lead the group where an older one does.
+/// Transfers meta leadership to this node's server if the current leader runs an older version.
 ///
 /// # Errors
-/// An older one leads still, or nobody tells. The next node that is upgraded tries it too.
+/// Fails if an older server is still the leader after the timeout, or if a request fails. The next upgraded node tries
+/// again.
 pub async fn take_over_from_older(
     settings: &Settings,
     secrets: Option<&Secrets>,
@@ -46,7 +47,7 @@ pub async fn take_over_from_older(
     let mine = version(&api, me).await?;
     let (until, mut older) = (Instant::now() + LIMIT, None);
     while Instant::now() < until {
-        // While they vote nobody answers.
+        // There is no response during an election.
         if let Some(group) = sys::group(&api, ANSWER).await? {
             let leader = version(&api, &group.leader).await?;
             if group.leader == me || leader >= mine {

@@ -1,21 +1,23 @@
-//! What a node does about its cluster, decided from what is seen. Pure.
+//! Cluster membership plan: decides from the observed state what this node does with its engine and witness. Pure.
 //!
-//! The rules, each of which keeps a group from being split or left without a quorum:
-//! - a server on an empty store starts only where its node has founded the forest and says so itself, or where a
-//!   member reports a meta leader, and then in its turn, under the lease: two empty servers may make a group of their
-//!   own;
-//! - several join at once, for each expects more than twice as many voters as there are of them: empty servers never
-//!   elect one that has not half of what it expects (measured: three that expect seven);
-//! - the servers that make the group list nobody else: a server on an empty store expects as many voters as it
-//!   lists, and founder and witness are two, however many nodes wait for them;
-//! - where three or more are planted together, one of them is the founder's partner in the witness's place, in a turn that
-//!   nobody goes beside; where they do not come in time, the founder takes a witness after all;
-//! - a store that was never clustered is not started: as a member's, its streams would be deleted;
-//! - a node that leaves for good counts no more for how many there are, and hands its witness on to one that stays;
-//!   its own goes once the other's is in the group;
-//! - the witness goes only when three real nodes or more are there and all are current; never while it leads;
-//!   that it may be taken out is recorded, then it goes out of the group, is stopped, then its store, then its record,
-//!   so that no step leaves a ghost, nor a witness that runs and is not counted where a node leaves meanwhile.
+//! Each of these rules prevents a split meta group or a lost quorum:
+//!
+//! - A server starts on an empty store in only two cases, because two empty servers can form a meta group of their own.
+//!   Either this node is the founder and its own join marker confirms that, or a member reports a meta leader and this
+//!   node holds a join slot. A join slot is permission to join, written to the cluster record under the registry lease.
+//! - Several nodes can join at once, because each expects more than twice as many voters as there are joining nodes.
+//!   Empty servers never elect a leader that has less than half of the voters it expects (measured with three servers
+//!   that expect seven).
+//! - The servers that bootstrap the meta group list no other routes. A server on an empty store expects as many voters
+//!   as it lists, and founder and witness are only two, however many nodes are waiting.
+//! - If three or more nodes are planted together, one of them replaces the witness as the founder's bootstrap peer and
+//!   holds an exclusive join slot. If they do not arrive in time, the founder starts a witness after all.
+//! - No server is started on a standalone store, because joining a cluster would delete its streams.
+//! - A leaving node no longer counts towards the forest's size and passes the witness to a remaining node. Its own
+//!   witness is removed once the new one is in the meta group.
+//! - The witness is removed only when there are at least three nodes and all are current, and never while it is the
+//!   leader. It is marked as retiring, peer-removed and stopped, and then its record and its store are deleted. This
+//!   order never leaves an orphaned voter, or a running witness outside the meta group if a node leaves meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -27,39 +29,39 @@ use crate::engine::store::Store;
 use crate::fault::Fault;
 use crate::jetstream::sys::Group;
 
-/// So many real nodes need no witness.
+/// Minimum number of nodes that needs no witness.
 pub const ENOUGH: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     pub me: &'a str,
-    /// The nodes of the forest: its entries, but those taken out on purpose.
+    /// The nodes of the forest: its registry entries, except those that were deliberately removed.
     pub nodes: &'a BTreeSet<String>,
-    /// The founding; `None`: never read, and no copy is kept.
+    /// The cluster record, or `None` if it has never been read and is not cached.
     pub record: Option<&'a Record>,
-    /// Were record and nodes read just now? Else they are what was kept of an earlier read.
+    /// Whether `record` and `nodes` were read from the share recently. Otherwise they come from the cache.
     pub fresh: bool,
-    /// What this node kept for itself.
+    /// This node's join marker.
     pub marker: Option<&'a Marker>,
     pub store: Store,
     pub engine_runs: bool,
     pub witness: WitnessState,
-    /// Does another node report a meta leader?
+    /// Whether another node reports a meta leader.
     pub member_reports_leader: bool,
-    /// Those whose turn it is and who have been out of reach for long, or had it for all too long.
+    /// Holders of a join slot that have been unreachable for a long time or have held the slot for too long.
     pub stale: &'a BTreeSet<String>,
-    /// Has the founder waited long enough for those that were planted with it?
+    /// Whether the founder's wait for a bootstrap peer has timed out.
     pub overdue: bool,
-    /// Does the own server report one?
+    /// Whether this node's server reports a meta leader.
     pub own_reports_leader: bool,
-    /// The meta group as its leader tells; `None`: there is no leader, or it could not be asked.
+    /// The meta group as reported by its leader, or `None` if there is no leader or it could not be queried.
     pub group: Option<&'a Group>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WitnessState {
     pub runs: bool,
-    /// Has the recorded witness a store here?
+    /// Whether the assigned witness has a store on this node.
     pub stored: bool,
 }
 
@@ -67,75 +69,77 @@ pub struct WitnessState {
 pub struct Plan {
     pub engine: EnginePlan,
     pub witness: WitnessPlan,
-    /// What is to be noted for later lives, before anything is started.
+    /// The phase to write to the join marker before anything is started.
     pub phase: Option<Phase>,
-    /// This node has joined, and it is still its turn.
+    /// Whether this node has joined and must release its join slot.
     pub ends_turn: bool,
-    /// This node makes the group: its servers list nobody else yet,
+    /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
+    /// `beside`.
     pub alone: bool,
-    /// but for this founder, whose partner it is.
+    /// The founder, if this node is its bootstrap peer.
     pub beside: Option<String>,
-    /// How many voters the engine is to expect, for as long as it joins.
+    /// Number of voters that the engine must expect while it joins.
     pub expects: Option<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnginePlan {
     Run,
-    /// It may run once it is this node's turn, which those lose who are named.
+    /// Acquire a join slot before starting, and revoke the slots of the listed nodes.
     TakeTurn(Vec<String>),
-    /// It may run once this node is the founder's partner.
+    /// Become the founder's bootstrap peer before starting.
     Pair,
-    /// It has not joined, and it is another's turn by now: it stops, and joins in a later turn.
+    /// Stop the engine and join later, because it has not joined yet and the named node now holds the join slot.
     Yield(String),
-    /// It is not started; one that runs is left alone.
+    /// Do not start the engine. A running engine is left alone.
     Wait(Wait),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WitnessPlan {
-    /// Nobody knows whose it is, or whether it is needed still: whatever is here stays as it is.
+    /// Change nothing, because it is unknown which node hosts the witness or whether it is still needed.
     Leave,
-    /// It has no place here: stopped, and its store deleted.
+    /// Stop any witness on this node and delete its store.
     Absent,
     Run(Duty),
-    /// This one is this node's, and cannot be started yet.
+    /// The witness is assigned to this node but cannot be started yet.
     Wait(Wait),
-    /// This node takes the duty, which nobody has.
+    /// Assign the witness to this node.
     Take,
-    /// The same, for no partner has come to found the group with, or this one is out of reach.
+    /// Bootstrap with a witness on this node, because no bootstrap peer arrived or the named one is unreachable.
     FallBack(Option<String>),
-    /// This node leads the group, in which a witness of before is left over, without a server: it goes.
+    /// Peer-remove the named former witness, which is still a voter but has no server. Only the meta leader's node does
+    /// this.
     RemoveGhost(String),
-    /// It is recorded that it may be taken out.
+    /// Mark the witness as retiring in the cluster record.
     Retire(Duty),
-    /// It leads, and must not when it goes.
+    /// Make the witness step down, because it must not be the leader when it is removed.
     StepDown(Duty),
-    /// It goes out of the group.
+    /// Peer-remove the witness from the meta group.
     Remove(Duty),
-    /// Out of the group, it ends.
+    /// Stop the witness, which is no longer in the meta group.
     Stop(Duty),
-    /// Ended, its store goes, then its record.
+    /// Delete the stopped witness's assignment, and then its store.
     Discharge(Duty),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wait {
-    /// The forest's credentials were never read.
+    /// The forest's credentials have never been read.
     Secrets,
-    /// Its store is of a standalone server.
+    /// The store was written by a standalone server.
     Standalone,
-    /// Its store is of an earlier founding of a forest of this name.
+    /// The store belongs to a previous forest with the same name.
     OtherFounding,
-    /// Its store is empty, and no member reports a meta leader.
+    /// The store is empty and no member reports a meta leader. Holds the founder's id.
     Founder(String),
-    /// The same, on the founder itself: its store was lost, and perhaps the forest with it.
+    /// This node is the founder, its store is empty and no member reports a meta leader. The forest's data may be lost.
     FounderLost,
-    /// It founds the group with one of those that were planted with it.
+    /// This node is the founder and is waiting for a bootstrap peer.
     Partner,
-    /// Another node joins first.
+    /// The named node must finish joining first.
     Turn(String),
-    /// The witness has no store and the group no leader.
+    /// The named witness has no store, and the meta group has no leader.
     WitnessLost(String),
 }
 
@@ -198,12 +202,12 @@ pub fn decide(inputs: &Inputs<'_>) -> Plan {
     let engine = engine(inputs, record);
     let witness = witness(inputs, record, &engine);
     let phase = phase(inputs, record, &engine);
-    // NimsForest's node cannot always ask the leader; that it follows one must do then.
+    // A NimsForest node cannot always query the meta leader. It is then enough that its server follows one.
     let follows = inputs.group.map_or(inputs.own_reports_leader, |group| group.has_current(inputs.me));
     let joined = inputs.engine_runs && follows;
     let turn = record.joining.iter().find(|turn| turn.node == inputs.me);
     let ends_turn = joined && inputs.fresh && turn.is_some();
-    // A marker of the founding that came back later must not cut a member off its peers.
+    // A bootstrap marker that is restored later must not cut a member off from its peers.
     let is_made = inputs.engine_runs && inputs.own_reports_leader;
     let expects = turn.and_then(|turn| turn.expects).filter(|_| !ends_turn);
     let beside = (is_partner(inputs, record) && !is_made).then(|| record.founder.clone());
@@ -211,37 +215,41 @@ pub fn decide(inputs: &Inputs<'_>) -> Plan {
     Plan { engine, witness, phase, ends_turn, alone, beside, expects }
 }
 
-/// How many voters a server expects that joins a forest of so many nodes: more than twice as many as can join at once,
-/// those among them that are not known yet. `None`: it joins alone, for a store that was begun goes by what it expected
-/// then, which as a partner was two.
+/// Returns the number of voters that a server expects when it joins a forest of `nodes` nodes. This is more than twice
+/// the number that can join at once, allowing for nodes that are not known yet.
+///
+/// Returns `None` if the store is not new, and the server must then join alone. Such a store keeps the number from its
+/// first start, which is two for a bootstrap peer.
 #[must_use]
 pub fn expected(nodes: usize, is_new: bool) -> Option<usize> {
     is_new.then_some(2 * (nodes + 4))
 }
 
-/// The marker, where it speaks of this founding.
+/// Returns the phase in the join marker, if the marker has the current bootstrap id.
 fn marked(inputs: &Inputs<'_>, record: &Record) -> Option<Phase> {
     inputs.marker.filter(|marker| marker.founding == record.founding).map(|marker| marker.phase)
 }
 
-/// May this node start servers on empty stores, to make the group?
+/// Returns whether this node may start servers on empty stores to bootstrap the meta group.
 fn founds(inputs: &Inputs<'_>, record: &Record) -> bool {
     record.founder == inputs.me && marked(inputs, record) == Some(Phase::Founding)
 }
 
-/// Is this node to make the group with the founder, and was not seen in it yet?
+/// Returns whether this node is the bootstrap peer and has not been observed as a member yet.
 fn is_partner(inputs: &Inputs<'_>, record: &Record) -> bool {
     record.partner() == Some(inputs.me) && marked(inputs, record) != Some(Phase::Member)
 }
 
-/// May it become that? With fewer than three the two would need a witness at once.
+/// Returns whether this node may become the bootstrap peer. That takes three nodes, because two would need a witness
+/// anyway.
 fn may_pair(inputs: &Inputs<'_>, record: &Record) -> bool {
     let are_there = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.me);
     let is_new = inputs.marker.is_none();
     inputs.fresh && record.seeks_partner() && is_new && are_there && inputs.nodes.len() >= ENOUGH
 }
 
-/// Has this founder waited in vain? A partner that has voted is one of the group, and no witness can take its place.
+/// Returns whether this founder should give up on a bootstrap peer and start a witness. A peer that has voted is a
+/// member of the meta group, and a witness cannot replace it.
 fn falls_back(inputs: &Inputs<'_>, record: &Record) -> bool {
     let is_late = record.partner().map_or(inputs.overdue, |partner| inputs.stale.contains(partner));
     let has_voted = inputs.store == Store::Clustered || inputs.own_reports_leader;
@@ -258,7 +266,7 @@ fn engine(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     match inputs.store {
         Store::Standalone => EnginePlan::Wait(Wait::Standalone),
         Store::Clustered | Store::Begun if foreign => EnginePlan::Wait(Wait::OtherFounding),
-        // Started alone it would call for a vote in vain, and the next comes 4 to 9 s later.
+        // If started alone, the server would hold a failed election, and the next one follows 4 to 9 s later.
         Store::Empty if founds(inputs, record) && record.seeks_partner() => EnginePlan::Wait(Wait::Partner),
         _ if member || founds(inputs, record) => EnginePlan::Run,
         _ if inputs.fresh && is_partner(inputs, record) => EnginePlan::Run,
@@ -270,8 +278,8 @@ fn engine(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     }
 }
 
-/// A server that was started to join and has not, while another has the turn: two of them at once may make a group
-/// of their own.
+/// Returns the node that holds the join slot if this node's server is still trying to join without one. Two such
+/// servers could form a meta group of their own.
 fn yields(inputs: &Inputs<'_>, record: &Record) -> Option<String> {
     let joining = marked(inputs, record) == Some(Phase::Joining) && !inputs.own_reports_leader;
     let mine = record.joining.iter().any(|turn| turn.node == inputs.me);
@@ -279,7 +287,7 @@ fn yields(inputs: &Inputs<'_>, record: &Record) -> Option<String> {
     other.map(|turn| turn.node.clone())
 }
 
-/// A server on an empty store, beside a leader: whose turn is it?
+/// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot.
 fn join(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
     let is_over = |turn: &Turn| inputs.stale.contains(&turn.node) || !inputs.nodes.contains(&turn.node);
     if record.joining.iter().any(|turn| turn.node == inputs.me) {
@@ -340,7 +348,8 @@ fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Witness
         let out = duty.retiring && !group.has(&duty.name);
         match enough(&staying, group) {
             true if !duty.retiring => return WitnessPlan::Retire(duty),
-            // One that is out is of no use to those who are few again: another takes its place.
+            // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces
+            // it.
             enough if enough || out => return retire(duty, group, inputs.witness),
             _ => {}
         }
@@ -359,7 +368,7 @@ fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Witness
         {
             WitnessPlan::Run(duty)
         }
-        // The group does without it: it was discharged, perhaps, after the record was last read.
+        // The meta group works without the witness, which may have been removed since the record was last read.
         _ if leader && !inputs.fresh => WitnessPlan::Leave,
         _ => match at_it.filter(|_| leader) {
             Some(turn) => WitnessPlan::Wait(Wait::Turn(turn.node.clone())),
@@ -382,20 +391,21 @@ pub fn staying(nodes: &BTreeSet<String>, record: &Record) -> BTreeSet<String> {
     nodes.iter().filter(|node| !leaves(node)).cloned().collect()
 }
 
-/// The witness that `me` keeps: the recorded one, or, while it leaves, the one it had before.
+/// Returns the witness assignment that concerns `me`: its previous one while it is leaving, and otherwise the current
+/// one.
 pub fn kept_duty<'a>(record: &'a Record, me: &str) -> Option<&'a Duty> {
     let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == me);
     leaving.and_then(|leaving| leaving.witness.as_ref()).or(record.witness.as_ref())
 }
 
-/// Can the group be without the witness `name`? The nodes that stay are enough, or another one is in its place.
+/// Returns whether the witness `name` can be removed, because enough nodes remain or another witness has replaced it.
 pub fn spares(staying: &BTreeSet<String>, record: &Record, group: &Group, name: &str) -> bool {
     let heir = record.witness.as_ref().filter(|heir| heir.name != name);
     enough(staying, group)
         || (heir.is_some_and(|heir| group.has_current(&heir.name)) && survives(group, name))
 }
 
-/// Has the group its majority still, once `name` is out? A voter that is down may make that one needed.
+/// Returns whether the meta group keeps its quorum without `name`. If another voter is down, `name` may be needed.
 fn survives(group: &Group, name: &str) -> bool {
     let rest = group.members.iter().filter(|member| member.name != name);
     let (current, all) =
@@ -403,7 +413,8 @@ fn survives(group: &Group, name: &str) -> bool {
     current * 2 > all
 }
 
-/// The witness of a node that leaves, where another has the duty by now: it goes on until that one's is in the group.
+/// Plans the witness of a leaving node after it was reassigned. It keeps running until its successor is in the meta
+/// group.
 fn hand_over(inputs: &Inputs<'_>, record: &Record, duty: Duty, staying: &BTreeSet<String>) -> WitnessPlan {
     let Some(group) = inputs.group.filter(|_| inputs.fresh) else {
         let there = inputs.witness.runs || inputs.witness.stored;
@@ -415,7 +426,7 @@ fn hand_over(inputs: &Inputs<'_>, record: &Record, duty: Duty, staying: &BTreeSe
     if inputs.witness.runs || inputs.witness.stored { WitnessPlan::Run(duty) } else { WitnessPlan::Leave }
 }
 
-/// Do the real nodes make a quorum of their own, with none of them missing?
+/// Returns whether there are enough nodes to need no witness, and all of them are current.
 pub fn enough(nodes: &BTreeSet<String>, group: &Group) -> bool {
     nodes.len() >= ENOUGH && nodes.iter().all(|node| group.has_current(node))
 }
@@ -432,20 +443,21 @@ fn retire(duty: Duty, group: &Group, witness: WitnessState) -> WitnessPlan {
     }
 }
 
-/// What is to be done about the shared secrets.
+/// The action to take on the cluster record on the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecretsDue {
-    /// They stand.
+    /// Do nothing, because the record exists.
     Nothing,
-    /// The kept copy is put back.
+    /// Restore the record from the local cache.
     PutBack,
-    /// The forest is founded.
+    /// Bootstrap the forest by creating the record.
     Found,
-    /// They are lost, and other nodes live by them: new ones would split the forest.
+    /// Refuse, because the record is lost but other nodes use its credentials. New credentials would split the forest.
     Refuse,
 }
 
-/// Decides it: `shared`, `kept`: is a founding recorded there? `others`: has the registry entries of other nodes?
+/// Decides what to do about the cluster record. `shared` and `kept` say whether the share and the local cache have one.
+/// `others` says whether other nodes are registered.
 pub fn secrets_due(shared: bool, kept: bool, others: bool) -> SecretsDue {
     match (shared, kept, others) {
         (true, _, _) => SecretsDue::Nothing,

@@ -1,29 +1,31 @@
-//! What this node keeps for itself of how it came into its group: one small file in state_dir, written before
-//! the deed that it speaks of.
+//! The join marker: a small file in `state_dir` that records how this node entered the meta group. It is written before
+//! the action that it describes.
 //!
-//! `founding`: this node may start the group's first server on an empty store. `joining`: its server was started
-//! on an empty store to join the others, and has not been seen as a member yet. `member`: it has been. Every
-//! phase names the founding it belongs to, so that the store of an earlier forest of the same name is known.
+//! - `founding`: this node may start the meta group's first server on an empty store.
+//! - `joining`: the server was started on an empty store to join, and has not been observed as a member yet.
+//! - `member`: the server has been observed as a member.
+//!
+//! The marker also holds the bootstrap id, which identifies a store left by a previous forest with the same name.
 
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
 use crate::state::{File, Kept, StateFile};
 
-/// How far this node has come.
+/// This node's progress towards meta group membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It founded, or is about to.
+    /// The node is bootstrapping the meta group, or is about to.
     Founding,
-    /// It was started to join.
+    /// The server was started to join an existing meta group.
     Joining,
     Member,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marker {
-    /// The founding, as the forest's record names it.
+    /// The bootstrap id from the cluster record.
     pub founding: String,
     pub phase: Phase,
 }
@@ -35,7 +37,7 @@ impl Kept for Marker {
 pub type MarkerFile = StateFile<Marker>;
 
 impl MarkerFile {
-    /// Notes the phase; durable when this returns.
+    /// Writes the phase. It is durable when this returns.
     pub fn note(&self, founding: &str, phase: Phase) -> Result<(), Fault> {
         self.write(&Marker { founding: founding.to_owned(), phase })
     }

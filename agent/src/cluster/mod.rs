@@ -1,4 +1,4 @@
-//! The cluster: how the nodes of a forest become one group of NATS servers, and stay one.
+//! Forms one cluster of NATS servers from the nodes of a forest, and maintains it.
 //!
 //! ```text
 //!   registry ─┐
@@ -8,15 +8,21 @@
 //!   view ─────┘
 //! ```
 //!
-//! A lone server in cluster mode never elects a meta leader, and a standalone one cannot become a member later
-//! without losing its streams. So a forest is clustered from its first day: below three real nodes one of them
-//! keeps a [`witness`], a small second nats-server that has a vote and no stream. [`machine`] decides; [`marker`] says
-//! what this node did, [`own_store`] whether the store is its own; [`reload`] tells a running server of its peers;
-//! [`renewal`] decides when an engine may be replaced for its store's sake;
-//! [`gather`] asks all agents for their health; [`leave`] takes a node out without a loss, [`rescue`] brings back a
-//! quorum that went with the dead; [`handover`] keeps the lead from older servers during an upgrade. Beside NimsForest,
-//! [`companion`] carries orders where no server of ours runs; [`front`] takes clients from outside. A store is never
-//! deleted here but the witness's own.
+//! A single server in cluster mode never elects a meta leader, and a standalone server cannot join a cluster later
+//! without losing its streams. A forest is therefore clustered from the start. With fewer than three nodes, one of them
+//! runs a [`witness`], a small second nats-server that votes but holds no streams.
+//!
+//! - [`machine`] plans membership changes, and [`marker`] records how this node joined.
+//! - [`own_store`] verifies that the store belongs to this node.
+//! - [`reload`] makes a running server load a new list of peers.
+//! - [`renewal`] decides when an engine may be restarted to recover its store.
+//! - [`gather`] collects the health of all agents.
+//! - [`leave`] removes a node without data loss, and [`rescue`] restores a quorum that was lost with dead nodes.
+//! - [`handover`] moves meta leadership off older servers during an upgrade.
+//! - [`companion`] runs the admin server, which sends system account requests in a NimsForest cluster.
+//! - [`front`] configures the ingress server for external clients.
+//!
+//! This module never deletes a store other than the witness's.
 
 pub mod companion;
 pub mod door;

@@ -1,11 +1,12 @@
-//! Which store is this node's own. A volume that is not mounted leaves an empty directory in its place, and another
-//! node's volume looks like any other: a server that is started there acknowledges messages that vanish as soon as the
-//! right one is back.
+//! Store identity: verifies that the JetStream store belongs to this node.
 //!
-//! So the store bears a mark, `forest-store.json` in engine.data_dir, and state_dir keeps its twin, `store.json`. Both
-//! are written before each start of the engine and count the starts, by which an old copy is told that lies below a
-//! mountpoint. Numbers of devices change with a reboot, and are compared with none of before: what counts is whether
-//! the store lies on a file system of its own.
+//! An unmounted volume leaves an empty directory in its place, and another node's volume looks like any other. A server
+//! started on the wrong store acknowledges messages that disappear when the right store is back.
+//!
+//! The store therefore has a marker, `forest-store.json` in `engine.data_dir`, and `state_dir` has a matching record,
+//! `store.json`. Both are written before each engine start and count the starts, which exposes an old copy hidden under
+//! a mount point. Device numbers change on reboot and are never compared with earlier ones. The check uses only whether
+//! the store is on a separate file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -39,14 +40,14 @@ mod judge;
 pub use judge::Wrong;
 use judge::{Found, judge};
 
-/// Name of the mark, in engine.data_dir.
+/// Name of the store marker in `engine.data_dir`.
 const MARK: &str = "forest-store.json";
-/// Where a group's log begins to tell who is in it, below a store_dir.
+/// Path of the meta group's peer list, relative to a `store_dir`.
 const PEERS: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
-/// No file of ours is longer.
+/// Maximum size of the store marker in bytes.
 const MOST: u64 = 64 << 10;
 
-/// What a store says of itself.
+/// The identity marker inside a store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
     id: String,
@@ -55,17 +56,17 @@ struct Mark {
     starts: u64,
 }
 
-/// What the node remembers of its store.
+/// The node's record of its store, kept in `state_dir`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Twin {
     id: String,
-    /// 0: a person accepted an empty one, and nothing has been started on it yet.
+    /// Number of engine starts. It is 0 after the operator has accepted an empty store and before the next start.
     starts: u64,
     data_dir: PathBuf,
-    /// Where it lay on a file system of its own: which.
+    /// The store's file system, if it was not the root file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     volume: Option<Volume>,
-    /// When a person accepted that the store of before is lost.
+    /// Time at which the operator accepted the loss of the previous store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     accepted: Option<Timestamp>,
 }
@@ -74,7 +75,7 @@ impl Kept for Twin {
     const FILE: state::File = state::File::Store;
 }
 
-/// A file system that is not the root's, in the words of mountinfo.
+/// A file system other than the root file system, as described by `mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Volume {
     mountpoint: PathBuf,
@@ -92,8 +93,10 @@ pub struct OwnStore {
     kind: EngineKind,
 }
 
-/// Asked before each start of the engine: is this its store, and may this program serve it, and in NimsForest's place?
-/// Then the start is counted.
+/// Returns the hook that runs before each engine start.
+///
+/// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
+/// standby server. It then closes the client gate if the version needs that, and counts the start.
 pub fn engine_gate(settings: &Settings, versions: &Versions) -> Gate {
     let (own, written) = (OwnStore::new(settings), Written::by_engine(settings, versions));
     let inside = (settings.engine.kind == EngineKind::Nimsforest).then(|| Inside::new(settings, versions));
@@ -126,10 +129,11 @@ impl OwnStore {
         }
     }
 
-    /// Is what lies in engine.data_dir this node's store, or may it become that? `false`: mark or twin are missing.
+    /// Checks that `engine.data_dir` holds this node's store or may become it. Returns `false` if the store is
+    /// acceptable but the marker or `store.json` still has to be written.
     ///
     /// # Errors
-    /// `store_missing`, `store_other`; `data_dir` where nobody can tell.
+    /// Fails with `store_missing` or `store_other` for the wrong store, and with `data_dir` if it cannot be inspected.
     pub fn check(&self) -> Result<bool, Fault> {
         let twin = self.twin.read();
         let wrong = match self.judge(twin.as_ref())? {
@@ -153,10 +157,10 @@ impl OwnStore {
         }))
     }
 
-    /// A start is about to write into it; durable when this returns.
+    /// Counts an engine start in the marker and in `store.json`. Both are durable when this returns.
     ///
     /// # Errors
-    /// `data_dir`, `state_dir` where it cannot be noted.
+    /// Fails with `data_dir` or `state_dir` if a file cannot be written.
     pub fn begins(&self) -> Result<(), Fault> {
         self.write(1)
     }
@@ -171,7 +175,7 @@ impl OwnStore {
         let mine = mark.filter(|mark| self.is_mine(mark));
         let known = twin.as_ref().map(|twin| (twin.id.clone(), twin.starts));
         let known = known.into_iter().chain(mine.map(|mark| (mark.id, mark.starts)));
-        // A store that came back while another was accepted in its place keeps its own.
+        // If the old store returns after an empty one was accepted in its place, it keeps its own id.
         let (id, starts) = known.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (fresh_id(), 0));
         let starts = starts.saturating_add(more).max(1);
         let mark = Mark {
@@ -187,12 +191,12 @@ impl OwnStore {
             volume: volume(&self.data_dir),
             accepted: twin.and_then(|twin| twin.accepted),
         };
-        // First the mark: a twin without it would speak of a store that is missing.
+        // Write the marker first, because `store.json` without it would indicate a missing store.
         put(&self.data_dir.join(MARK), &mark)?;
         self.twin.write(&twin)
     }
 
-    /// The store is gone, and a person says that it is so for good: the node begins anew, as one that joins.
+    /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.
     pub fn accept_loss(&self) -> Result<(), Fault> {
         let twin = Twin {
             id: fresh_id(),
@@ -201,23 +205,24 @@ impl OwnStore {
             volume: None,
             accepted: Some(Timestamp::now()),
         };
-        // The marker last: killed in between, the store is missing still.
+        // Remove the join marker last, so that the store still counts as missing if the process is killed in between.
         self.twin.write(&twin)?;
         self.marker.remove()
     }
 
-    /// When a person accepted the loss of the store of before, until he was told what was lost.
+    /// Returns when the operator accepted the loss of the previous store, as long as the losses have not been reported
+    /// yet.
     pub fn accepted(&self) -> Option<Timestamp> {
         self.twin.read()?.accepted
     }
 
-    /// He was told.
+    /// Records that the losses have been reported to the operator.
     pub fn settle(&self) -> Result<(), Fault> {
         let Some(twin) = self.twin.read() else { return Ok(()) };
         self.twin.write(&Twin { accepted: None, ..twin })
     }
 
-    /// The node has no store any more, on purpose.
+    /// Deletes the record of the store after the store was removed on purpose.
     pub fn forget(&self) -> Result<(), Fault> {
         self.twin.remove()
     }
@@ -232,10 +237,10 @@ impl OwnStore {
         (mark.forest_id.as_str(), mark.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
     }
 
-    /// Is this node a member of the group whose log lies here? Where nothing tells, it is.
+    /// Returns whether the store's meta group lists this node. Returns `true` if that cannot be determined.
     fn is_counted(&self) -> bool {
         let Ok(peers) = fs::read(self.data_dir.join(PEERS)) else { return true };
-        // How many are expected and how many follow, 4 bytes each; then their ids.
+        // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
         let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
         self.kind == EngineKind::Nimsforest
             || peers.len() < 16
@@ -287,7 +292,7 @@ impl OwnStore {
     }
 }
 
-/// What who really lost the disk can do.
+/// Remedy for a disk that is really lost.
 const LOST: &str = "if it is lost for good: forest-agent restart --accept-empty-store";
 
 fn fresh_id() -> String {
@@ -300,8 +305,8 @@ fn put(path: &Path, mark: &Mark) -> Result<(), Fault> {
     files::put(path, text.as_bytes(), 0o600).map_err(|err| fault(&err))
 }
 
-/// `None`: there is no such file, or it is damaged. The engine's user may write beside it, so nothing is followed or
-/// waited for.
+/// Reads the store marker, or returns `None` if it is missing or damaged. The engine's user can write to the directory,
+/// so this neither follows symlinks nor blocks on special files.
 fn read(path: &Path) -> io::Result<Option<Mark>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
@@ -320,7 +325,7 @@ fn read(path: &Path) -> io::Result<Option<Mark>> {
     Ok(serde_json::from_slice(&text).ok())
 }
 
-/// The file system that `dir` lies on, or would, if that is not the root's.
+/// Returns the file system that contains or would contain `dir`, unless it is the root file system.
 fn volume(dir: &Path) -> Option<Volume> {
     let there = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();

@@ -1,5 +1,4 @@
-//! Telling a running nats-server to read its configuration again, and hearing from its log what came of it: the
-//! server says nowhere else that it refused.
+//! Reloads a running nats-server and reads the result from its log, the only place where it reports a failed reload.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,15 +12,16 @@ use crate::fault::Fault;
 const TAKEN: &str = "Reloaded server configuration";
 const REFUSED: &str = "Failed to reload server configuration";
 
-/// How long a server may take to say what came of it; it takes milliseconds.
+/// Timeout for the server to log the result. It normally takes milliseconds.
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Signals the server `pid`, which must have answered before (earlier it would die of the signal), and waits for
-/// its answer in the log at `log`.
+/// Sends SIGHUP to the server `pid` and waits for the result in the log file `log`. The server must already have
+/// responded to a request, because the signal kills a server that is still starting.
 ///
 /// # Errors
-/// `engine_reload_refused` in the server's own words; `engine_reload_silent` where it says nothing in time.
+/// Fails with `engine_reload_refused` and the server's message if it rejects the configuration. Fails with
+/// `engine_reload_silent` if it cannot be signalled or logs no result in time.
 pub async fn reload(pid: u32, log: &Path) -> Result<(), Fault> {
     let since = Since::now(pid, log).await;
     let silent = |message: String| Fault::new(Reason::EngineReloadSilent, message);
@@ -48,7 +48,7 @@ pub async fn reload(pid: u32, log: &Path) -> Result<(), Fault> {
     }
 }
 
-/// The last word on it in `text`.
+/// Returns the last reload result in the log text.
 fn answer(text: &str) -> Option<Result<(), String>> {
     text.lines().rev().find_map(|line| {
         if line.contains(TAKEN) {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hears_the_last_word() {
+    fn last_reload_result_in_the_log_is_used() {
         let taken = "[1] 2026/11/22 20:00:00.000000 [INF] Reloaded server configuration\n";
         let refused = "[1] [ERR] Failed to reload server configuration: config reload not supported\n";
         assert_eq!(answer("nothing\n"), None);

@@ -1,8 +1,8 @@
-//! When this node's engine may be replaced for the sake of its store. Pure.
+//! Decides when this node's engine may be restarted to recover its store. Pure.
 //!
-//! What fills one disk may fill all, and be gone on all at the same moment: nodes take turns, as those do that join, and
-//! under the same lease. While others are missing a node that counts in the group waits for them, though not for ever,
-//! and by itself each waits for another time.
+//! All disks can fill up for the same reason and become free at the same moment. Nodes therefore restart one at a time,
+//! using the join slots under the registry lease. A node that the quorum depends on waits for missing members. That
+//! wait has a timeout, which differs from node to node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,47 +11,47 @@ use forest_core::secrets::Turn;
 
 use crate::jetstream::sys::Group;
 
-/// So long it is waited for others, or for the share, without which nobody can take a turn.
+/// Maximum wait for missing members, or for the share, which is needed to acquire a join slot.
 const LONGEST: Duration = Duration::from_secs(600);
-/// So much longer for each node that is before this one in the order of their names: a restart and its election.
+/// Extra wait for each node that precedes this one by name. It covers one restart and the following election.
 const APART: Duration = Duration::from_secs(120);
-/// Without the registry those that are deaf to their leader, whose clients can ask JetStream nothing, take turns by the clock: each
-/// has so much of it in a round,
+/// Length of each node's time slot in seconds. While the registry is unavailable, nodes whose JetStream API is
+/// unreachable restart in turn by wall-clock time.
 const SLOT: u64 = 30;
-/// in the first seconds of which it may begin.
+/// Number of seconds at the start of a time slot during which a restart may begin.
 const OPEN: u64 = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     pub me: &'a str,
     pub nodes: &'a BTreeSet<String>,
-    /// Whose turn it is, to join or to be replaced.
+    /// The join slots that are held, whether for joining or for restarting.
     pub turns: &'a [Turn],
-    /// Those who have had it for all too long.
+    /// Nodes that have held their join slot for too long.
     pub stale: &'a BTreeSet<String>,
-    /// Were turn and nodes read just now?
+    /// Whether `turns` and `nodes` were read from the share recently.
     pub fresh: bool,
-    /// Does this node's server follow a meta leader?
+    /// Whether this node's server follows a meta leader.
     pub follows: bool,
-    /// The meta group, as its leader tells.
+    /// The meta group, as reported by its leader.
     pub group: Option<&'a Group>,
-    /// Is the engine due because nothing of what is asked of it reaches the leader?
+    /// Whether the restart is needed because JetStream API requests do not reach the meta leader.
     pub deaf: bool,
-    /// Does this node's server have a route to every other node's?
+    /// Whether this node's server has a route to every other node.
     pub routed: bool,
-    /// For how long the engine has been due.
+    /// Time for which the restart has been pending.
     pub waited: Duration,
-    /// Seconds since 1970, as all nodes know them.
+    /// Unix time in seconds, which all nodes are assumed to agree on.
     pub clock: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// It is replaced.
+    /// Restart now.
     Go,
-    /// It is replaced once it is this node's turn, which those lose who are named.
+    /// Acquire a join slot before restarting, and revoke the slots of the listed nodes.
     Take(Vec<String>),
-    /// It waits, for what is named.
+    /// Wait. The text describes what is being waited for.
     Wait(String),
 }
 
@@ -77,17 +77,17 @@ pub fn next(inputs: &Inputs<'_>) -> Next {
     }
 }
 
-/// Is it the time of the node with so many `before` it?
+/// Returns whether the node at index `before` may begin a restart at the time `clock`.
 fn has_slot(before: usize, nodes: usize, clock: u64) -> bool {
     clock % SLOT < OPEN && usize::try_from(clock / SLOT).is_ok_and(|slot| slot % nodes == before)
 }
 
-/// Have the others a quorum without this node, or is there none that it could break?
+/// Returns whether the other members keep a quorum without this node, or there is no quorum to break.
 fn is_spared(inputs: &Inputs<'_>) -> bool {
     if !inputs.follows {
         return true;
     }
-    // Who does not reach the leader cannot ask it who is missing; nobody is of whom there is a route.
+    // A node that cannot reach the leader cannot ask which members are missing, so it relies on its routes.
     let Some(group) = inputs.group else { return inputs.deaf && inputs.routed };
     let others = group.members.iter().filter(|member| member.current && member.name != inputs.me).count();
     !group.has_current(inputs.me) || others * 2 > group.members.len()

@@ -1,5 +1,7 @@
-//! Bringing a quorum back that is lost for good. Only ever for a person who knows that the others are dead: two halves
-//! of a group that are rescued apart never come together again.
+//! Restores a quorum that is permanently lost.
+//!
+//! This runs only at the request of an operator who knows that the other nodes are dead. Two halves of a meta group
+//! that are rescued separately can never merge again.
 
 use std::time::Duration;
 
@@ -15,23 +17,24 @@ use crate::jetstream::sys;
 use crate::settings::{EngineKind, Settings};
 
 const ASK: Duration = Duration::from_secs(3);
-/// A rescued group elects within seconds.
+/// Timeout for the election after a rescue, which normally takes seconds.
 const ELECTION: Duration = Duration::from_secs(30);
-/// A server stands for election four to nine seconds after it last heard the leader, and a busy machine is slower.
+/// Maximum wait for a normal election. A server starts one 4 to 9 s after its last contact with the leader, and later
+/// on a busy machine.
 const VACANCY: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// How it was brought back.
+/// The method by which the quorum was restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rescued {
-    /// The server was told to go on with fewer.
+    /// A rescue request made the server continue with a smaller quorum.
     ByOrder,
-    /// An empty server has the name of a dead one.
+    /// An empty replacement server took the name of a dead one.
     ByStandIn,
 }
 
 impl Rescued {
-    /// As `--json` has it.
+    /// Returns the name used in `--json` output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ByOrder => "order",
@@ -49,11 +52,11 @@ async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
     Api::connect_as(at, Some(record.in_force().sys), ASK).await.map_err(|err| fault(&err))
 }
 
-/// Who leads the group, by the server here; `None`: nobody, and nobody was elected while it was waited for. `dead` leads
-/// nothing, whoever still says so.
+/// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. The node
+/// `dead` is never returned, even if it is still reported as the leader.
 ///
 /// # Errors
-/// The server here does not answer.
+/// Fails if the local server does not respond.
 pub async fn leader(settings: &Settings, record: &Record, dead: &str) -> Result<Option<String>, Fault> {
     awaited(async || {
         let leader = match settings.engine.kind {
@@ -68,8 +71,8 @@ pub async fn leader(settings: &Settings, record: &Record, dead: &str) -> Result<
     .await
 }
 
-/// Asks until somebody leads. The server here may just be making way for the next, as it does when NimsForest moves after a
-/// node's death: that is waited out, and is no time in which nobody led.
+/// Polls until there is a leader or the timeout expires. The local server may be restarting, as it does when NimsForest
+/// fails over after a node has died. That downtime does not count as time without a leader.
 async fn awaited(ask: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result<Option<String>, Fault> {
     let begun = Instant::now();
     let mut vacant = begun;
@@ -83,7 +86,7 @@ async fn awaited(ask: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result
     }
 }
 
-/// Who leads, as the server here tells everybody.
+/// Returns the meta leader reported by the local server's monitoring port.
 async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
     let failed = |err: reqwest::Error| Fault::new(Reason::NatsUnreachable, chain(&err));
     let monitor = Monitor::new(ASK).map_err(failed)?;
@@ -91,16 +94,17 @@ async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
-/// Tells the server here to go on by itself; `None`: it is too old to know how.
+/// Sends a rescue request that lets the local server continue alone. Returns `None` if the server is too old to support
+/// it.
 ///
 /// # Errors
-/// It refuses, or elects nobody.
+/// Fails if the server refuses or no leader is elected in time.
 pub async fn by_order(settings: &Settings, record: &Record) -> Result<Option<Rescued>, Fault> {
     let api = api(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
     let failed = |why: String| Fault::new(Reason::QuorumLost, format!("{subject}: {why}"));
     let asked = api.heard(subject, json!({"quorum_needed": 1}).to_string().into(), ASK).await;
-    // An old server has nobody who listens there, or nobody who answers.
+    // On an old server the request has no responders or times out.
     let Some(reply) = asked.map_err(|err| failed(err.why))? else { return Ok(None) };
     if let Some(error) = reply.get("error").filter(|error| !error.is_null()) {
         return Err(failed(error.get("description").and_then(Value::as_str).unwrap_or("refused").to_owned()));
@@ -123,7 +127,7 @@ fn fault(err: &Unanswered) -> Fault {
 mod tests {
     use super::*;
 
-    /// What comes of a server that is away for so many seconds, and knows a leader after so many.
+    /// Waits for a leader on a fake server that is down for `away` seconds and reports a leader after `led` seconds.
     async fn told(away: u64, led: u64) -> Result<bool, Reason> {
         let begun = Instant::now();
         let ask = async || match begun.elapsed().as_secs() {
@@ -134,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_is_being_replaced_is_waited_for_and_has_its_time_to_find_a_leader() {
+    async fn server_downtime_does_not_count_towards_the_election_timeout() {
         assert_eq!(told(15, 30).await, Ok(true));
         assert_eq!(told(0, 30).await, Ok(false));
         assert_eq!(told(30, 30).await, Err(Reason::NatsUnreachable));

@@ -1,4 +1,4 @@
-//! The inputs of the decision, gathered: what was seen, and what lies on this machine's own disk.
+//! Collects the inputs of the membership plan from the observed state and the local disk.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,34 +17,34 @@ use crate::fault::Fault;
 use crate::node::Seen;
 use crate::settings::{EngineKind, Settings};
 
-/// What was read longer ago than so many intervals, and this, is no fresh knowledge.
+/// Data from the share is stale once it is older than this many poll intervals plus the slack below.
 const FRESH_INTERVALS: u32 = 3;
 const FRESH_SLACK: Duration = Duration::from_secs(5);
-/// So long a founder waits for those that were planted with it. Going by way of a witness costs less than waiting longer.
+/// Maximum time that the founder waits for a bootstrap peer. Starting a witness costs less than waiting longer.
 const PAIRING: Duration = Duration::from_secs(10);
 
-/// The decision, and what it was made of.
+/// The membership plan and the inputs that it was derived from.
 #[derive(Debug, Clone)]
 pub struct Situation {
-    /// What is to be done.
+    /// The planned actions.
     pub plan: Plan,
-    /// The founding, if it is known.
+    /// The cluster record, if it is known.
     pub record: Option<Record>,
-    /// The nodes of the forest, but those taken out on purpose.
+    /// The nodes of the forest, except those that were deliberately removed.
     pub nodes: BTreeSet<String>,
-    /// Where the servers that are to be listed take routes, this one's too.
+    /// Route addresses to put in the server configuration, including this node's own.
     pub routes: Vec<SocketAddr>,
-    /// Where the founder's does, whose partner this node is.
+    /// The founder's route address, if this node is its bootstrap peer.
     pub founder: Option<SocketAddr>,
     store: Store,
     has_peers: bool,
 }
 
 impl Situation {
-    /// As it is now. Reads the markers and the stores of this node.
+    /// Computes the current plan. Reads this node's join marker and inspects its stores.
     ///
     /// # Errors
-    /// A store or a marker cannot be read: then nothing must be decided on it.
+    /// Fails if a store or the marker cannot be read, because no decision is safe without them.
     pub fn of(settings: &Settings, seen: &Seen) -> Result<Self, Fault> {
         let stale = seen.turns.stale(Instant::now());
         let record = seen.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
@@ -77,7 +77,8 @@ impl Situation {
         let has_peers = !followed.others.is_empty();
         let beside = has_peers && settings.engine.kind == EngineKind::Nimsforest;
         if plan.witness == WitnessPlan::Take && beside && !seen.is_active(settings) {
-            // With fewer than three nodes all lies where NimsForest runs: what it needs to go on is to be there, too.
+            // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
+            // too.
             plan.witness = WitnessPlan::Leave;
         }
         let founder = followed.others.iter().find(|node| plan.beside.as_deref() == Some(node.id.as_str()));
@@ -87,39 +88,40 @@ impl Situation {
         Ok(Self { routes, founder, plan, record, nodes, store, has_peers })
     }
 
-    /// Is the engine to found a group? One whose store is new joins else.
+    /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
     #[must_use]
     pub fn founds(&self) -> bool {
         self.store == Store::Empty && self.plan.alone
     }
 
-    /// Is this a NimsForest that began without a cluster, and has no peers? It goes on as it is.
+    /// Returns whether this is a NimsForest that started standalone and has no peers. It keeps running standalone.
     #[must_use]
     pub fn is_alone_for_good(&self, settings: &Settings) -> bool {
         let began_alone = self.store == Store::Standalone && !self.has_peers;
         began_alone && settings.engine.kind == EngineKind::Nimsforest
     }
 
-    /// Is the engine's store new?
+    /// Returns whether the engine's store is empty.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.store == Store::Empty
     }
 }
 
-/// The clock of a new machine may be set meanwhile, either way: that ends the waiting too.
+/// Returns whether the wait for a bootstrap peer has timed out. A new machine's clock may jump in either direction,
+/// which also ends the wait.
 fn is_overdue(record: &Record) -> bool {
     record.founded_at.is_none_or(|at| Timestamp::now().duration_since(at).unsigned_abs() >= PAIRING)
 }
 
-/// Where the engines of this node and of `others` take routes.
+/// Returns the sorted route addresses of the engines on this node and on `others`.
 pub(crate) fn routes(settings: &Settings, own: Option<Address>, others: &[Node]) -> Vec<SocketAddr> {
     let own = own.map(|own| SocketAddr::new(own.ip(), settings.listen.cluster.port()));
     let routes: BTreeSet<_> = own.into_iter().chain(others.iter().map(Node::routes)).collect();
     routes.into_iter().collect()
 }
 
-/// Were registry and secrets read just now?
+/// Returns whether both the registry and the cluster record were read recently.
 pub(crate) fn is_fresh(settings: &Settings, seen: &Seen) -> bool {
     let limit = settings.poll_interval * FRESH_INTERVALS + FRESH_SLACK;
     let recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() <= limit);

@@ -1,5 +1,4 @@
-//! What the servers tell of the cluster: whether a member reports a meta leader, and the meta group itself. Asks,
-//! and changes nothing.
+//! Observes the cluster: the meta group, and whether any member reports a meta leader. All requests are read-only.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use crate::jetstream::strays::{self, Stray};
 use crate::jetstream::sys::{self, Group};
 use crate::node::{EngineObservation, Limits, SysAt, View};
 
-/// Looks. `engine` is what was just seen of the own one, `pid` its process then.
+/// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
 pub async fn look(
     link: &mut Link,
     monitor: &Monitor,
@@ -66,15 +65,15 @@ async fn ask_members(monitor: &Monitor, peers: &[Node]) -> Option<(String, Strin
     let asked = peers.iter().map(|peer| async move {
         let at = peer.monitor();
         let leader = leader(&monitor.jsz(at).await.ok()?)?;
-        // An address may have come to somebody else's server.
+        // Check the server name, because the address may now belong to an unrelated server.
         let varz = monitor.varz(at).await.ok()?;
         (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
     });
     join_all(asked).await.into_iter().flatten().next()
 }
 
-/// The leader at its own monitoring port, where nobody here has a user of the system account. A witness that leads
-/// has no such port.
+/// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if
+/// the witness leads, because it has no monitoring port.
 async fn ask_leader(monitor: &Monitor, peers: &[Node], leader: &str) -> Option<Group> {
     let peer = peers.iter().find(|peer| peer.id.as_str() == leader)?;
     let jsz = monitor.jsz(peer.monitor()).await.ok()?;

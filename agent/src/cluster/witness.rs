@@ -1,4 +1,4 @@
-//! The witness: a second small nats-server that has a vote in the meta group and no place for streams.
+//! The witness: a small second nats-server that votes in the meta group but holds no streams.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,26 +19,26 @@ use crate::settings::{EngineKind, Program, Settings};
 
 pub mod note;
 
-/// The smallest limits that both ends of the supported versions take.
+/// The smallest JetStream limits that both the oldest and the newest supported version accept.
 const LIMITS: Limits = Limits { max_memory: 1 << 20, max_file: 1 << 20 };
 
-/// Its configuration.
+/// Returns the path of the witness's configuration file.
 pub fn file(settings: &Settings) -> PathBuf {
     settings.runtime_dir.join("witness.conf")
 }
 
-/// The store of the witness `name`.
+/// Returns the store directory of the witness `name`.
 pub fn store_dir(settings: &Settings, name: &str) -> PathBuf {
     witnesses(settings).join(name)
 }
 
-/// Lies the store of any witness here, or a configuration with the forest's credentials?
+/// Returns whether this node has a witness store, or a witness configuration, which contains the forest's credentials.
 pub fn is_stored(settings: &Settings) -> bool {
     witnesses(settings).exists() || file(settings).exists()
 }
 
-/// Deletes the stores of all witnesses here, and their configuration: nobody would replace the passwords in it. None
-/// may run.
+/// Deletes all witness stores on this node. It also deletes the configuration, whose passwords would no longer be
+/// rotated. No witness may be running.
 pub fn delete_stores(settings: &Settings) -> Result<(), Fault> {
     let (root, file) = (witnesses(settings), file(settings));
     for (path, deleted) in [(&root, std::fs::remove_dir_all(&root)), (&file, std::fs::remove_file(&file))] {
@@ -51,23 +51,23 @@ pub fn delete_stores(settings: &Settings) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Makes the store of `name`, before the first start.
+/// Creates the store directory of the witness `name` before its first start.
 pub fn make_store(settings: &Settings, name: &str) -> Result<(), Fault> {
     let made = crate::files::private_dir(&store_dir(settings, name)).and_then(|()| open(settings));
     made.map_err(|err| Fault::new(Reason::StateDir, chain(&err)))
 }
 
-/// Lets the servers' own user through to the stores, where there are any.
+/// Lets the service user traverse the parent directory of the witness stores, if it exists.
 pub fn open(settings: &Settings) -> Result<(), FileError> {
     let root = witnesses(settings);
     if settings.engine.user.is_some() && root.exists() { open_passage(&root) } else { Ok(()) }
 }
 
-/// Its executable: as configured, else the engine's own where that is a nats-server, else the one that stands in
-/// NimsForest's place, else the first in `path`.
+/// Returns the witness's binary. In order of preference, this is the configured one, the engine's if that is a
+/// nats-server, the standby server's, or the first `nats-server` in `path`.
 ///
 /// # Errors
-/// `no_witness` where there is none.
+/// Fails with `no_witness` if there is none.
 pub fn program(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
     if settings.engine.kind == EngineKind::NatsServer {
         let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
@@ -77,10 +77,11 @@ pub fn program(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Pr
     given.map_or_else(|| in_path(path), Ok)
 }
 
-/// The nats-server that stands in NimsForest's place: as configured, else the witness's, else the first in `path`.
+/// Returns the binary of NimsForest's standby server. In order of preference, this is the configured one, the
+/// witness's, or the first `nats-server` in `path`.
 ///
 /// # Errors
-/// `no_witness` where there is none.
+/// Fails with `no_witness` if there is none.
 pub fn stand_in(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
     let given = settings.engine.server.clone().or_else(|| settings.witness.program());
     given.map_or_else(|| in_path(path), Ok)
@@ -97,7 +98,7 @@ fn in_path(path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
     })
 }
 
-/// What the start of a witness is made of.
+/// Inputs for the witness's command line and configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan<'a> {
     pub settings: &'a Settings,
@@ -105,18 +106,19 @@ pub struct Plan<'a> {
     pub name: &'a str,
     pub record: &'a Record,
     pub address: Address,
-    /// By what it encrypts its routes.
+    /// TLS material for encrypting the routes.
     pub tls: Option<&'a Tls>,
 }
 
 impl Plan<'_> {
-    /// Beside a nats-server of ours, which asks every server for the forest's password.
+    /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
     pub fn beside_nats_server(&self, routes: &[SocketAddr]) -> Planned {
         let dial = routes::dials_of_witness(self.record);
         self.planned(routes, Some((self.record.in_force().accept, &dial)))
     }
 
-    /// Beside NimsForest, which names its cluster by the forest, too, and asks nobody for a password.
+    /// Returns the launch spec for a NimsForest cluster, which is also named after the forest but has no route
+    /// password.
     pub fn beside_nimsforest(&self, routes: &[SocketAddr]) -> Planned {
         self.planned(routes, None)
     }

@@ -1,5 +1,6 @@
-//! `forest-agent restart --accept-empty-store`: the node's store is lost for good, and a person says so. It joins its
-//! forest as an empty node does, under its old name; streams that had no other copy are there again by name, and empty.
+//! `forest-agent restart --accept-empty-store`: the operator confirms that the node's store is permanently lost. The
+//! node rejoins its forest with an empty store under its old name. Streams that had no other replica are recreated
+//! empty.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,11 +20,13 @@ use crate::fault::Fault;
 use crate::jetstream::monitor::Monitor;
 use crate::settings::Settings;
 
-/// How long a question to the engine may take.
+/// Timeout of a request to the engine.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Streams come one by one, when the leader has told of them: so many seconds without another, and all are there.
+/// Number of seconds that the stream list must stay unchanged to count as complete. Streams appear one by one as the
+/// meta leader assigns them.
 const SETTLED: u32 = 10;
-/// The agent asks its peers every few seconds, and a busy machine is slower.
+/// Maximum wait for a peer to be reported reachable. The agent probes its peers every few seconds, or less often on a
+/// busy machine.
 const OTHERS: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -51,7 +54,7 @@ async fn begin(settings: &Settings, limit: Duration) -> Result<(HealthReport, Ve
             explain("this node's store is there: nothing is lost, and nothing was done");
             return Ok((report, Vec::new()));
         }
-        // Cut short, and run again.
+        // A previous run of this command was interrupted.
         Ok(_) => {}
         Err(fault) if fault.reason == Reason::StoreMissing => {
             if !is_anybody_there(settings, &report).await? {
@@ -75,7 +78,8 @@ async fn begin(settings: &Settings, limit: Duration) -> Result<(HealthReport, Ve
     Ok((report, lost))
 }
 
-/// Does another node answer? An agent that has just begun, or a busy one, has not asked them all yet.
+/// Returns whether any peer is reachable. Retries, because a busy or newly started agent may not have probed all peers
+/// yet.
 async fn is_anybody_there(settings: &Settings, report: &HealthReport) -> Result<bool, Failure> {
     let answers = |report: &HealthReport| {
         report.checks[CheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
@@ -88,7 +92,8 @@ async fn is_anybody_there(settings: &Settings, report: &HealthReport) -> Result<
     Ok(there)
 }
 
-/// Streams whose only copy was in the store that was lost: they are older than the one that is here.
+/// Returns the streams whose only replica was in the lost store: the single-replica streams here that were created
+/// before the loss was accepted.
 async fn lost(settings: &Settings, accepted: Timestamp) -> Result<Vec<String>, Failure> {
     let failed = |err: anyhow::Error| Failure::new(Reason::NatsUnreachable.code(), err);
     let monitor = Monitor::new(DEADLINE).map_err(|err| failed(err.into()))?;

@@ -1,4 +1,4 @@
-//! `forest-agent check`: every step of `run`, looked at and not done. Touches nothing.
+//! `forest-agent check`: checks every step of `run` without applying any. Changes nothing.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::node::{LastRead, Limits, Seen};
 use crate::settings::{EngineKind, Settings};
 use crate::steps::{self, Kept, Look, Step, StepName};
 
-/// How a step stands.
+/// Predicted outcome of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Outlook {
@@ -34,7 +34,7 @@ enum Outlook {
     WouldFail,
 }
 
-/// One line of the answer.
+/// One line of the output.
 #[derive(Debug, Serialize)]
 struct Line {
     name: &'static str,
@@ -61,7 +61,7 @@ impl Line {
 }
 
 impl Line {
-    /// The same in its turn: what fails for want of something that a step before this one brings would not fail.
+    /// Downgrades a failure to "would change" if an earlier pending step would provide what is missing.
     fn in_turn(self, before: &[Self]) -> Self {
         let brings = |line: &&Self| line.status == Outlook::WouldChange && line.reason == self.reason;
         match before.iter().find(brings).filter(|_| self.reason.is_some()) {
@@ -73,8 +73,8 @@ impl Line {
         }
     }
 
-    /// The same, unless the agent that runs here has tried already, and says in `told` why it failed: a look alone
-    /// cannot know that a server refuses the password.
+    /// Turns "would change" into a failure if the running agent has already tried the step and its health check reports
+    /// an error. A dry run cannot detect, for example, that a server rejects the password.
     fn unless_tried(self, told: Option<&Check>) -> Self {
         let said = told.filter(|check| check.status != Status::Pass).and_then(|check| {
             let waits = check.is(Reason::Starting) || check.is(Reason::Stale);
@@ -92,12 +92,12 @@ impl Line {
     }
 }
 
-/// What the agent that runs here says of itself, if one does.
+/// Returns the health report of the local agent, if one is running.
 async fn running(settings: &Settings) -> Option<HealthReport> {
     status::look(settings).await.ok()
 }
 
-/// Of what is said of the engine, only what is about its executable.
+/// Returns whether an engine health check reports a problem with the engine's binary.
 fn of_binary(check: &Check) -> bool {
     let reasons = [Reason::DownloadFailed, Reason::DownloadSha256, Reason::EngineNotExecutable];
     reasons.iter().any(|reason| check.is(*reason))
@@ -118,7 +118,7 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
 
 async fn look(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> Vec<Line> {
     let (kept, versions) = (Kept::new(settings), Versions::default());
-    // What the registry cannot tell now, `run` takes from the copy that it kept.
+    // Like `run`, fall back to the cached registry if the registry cannot be read.
     let registry = kept.registry().map(|read| Arc::new(LastRead::new(settings, (*read).clone(), None)));
     let mut seen = Seen { registry, ..Seen::default() };
     let running = running(settings).await;
@@ -142,12 +142,13 @@ async fn look(settings: &Arc<Settings>, common: &Common, environment: &Environme
     lines
 }
 
-/// How `step` stands, by the lines so far.
+/// Returns the predicted outcome of `step` from the lines so far.
 fn outlook(step: StepName, lines: &[Line]) -> Outlook {
     lines.iter().find(|line| line.name == step.as_str()).map_or(Outlook::Ok, |line| line.status)
 }
 
-/// The line of a step that cannot be looked at, for another one that it needs does not stand.
+/// Returns the line for a step that cannot be checked because one of its dependencies is not in sync, or `None` if it
+/// can be checked.
 fn held(name: StepName, lines: &[Line]) -> Option<Line> {
     let needed = name.needs().iter().max_by_key(|needed| outlook(**needed, lines) as u8)?;
     match outlook(*needed, lines) {
@@ -157,7 +158,7 @@ fn held(name: StepName, lines: &[Line]) -> Option<Line> {
     }
 }
 
-/// What the agent that runs here says of a step that it has tried.
+/// Returns the running agent's health check that corresponds to a step, if there is one.
 fn told(name: StepName, report: &HealthReport) -> Option<&Check> {
     let checks = &report.checks;
     match name {
@@ -190,7 +191,8 @@ fn fails(name: StepName, detail: &str) -> Line {
     Line { name: name.as_str(), status: Outlook::WouldFail, detail: detail.to_owned(), reason: None }
 }
 
-/// The engine: as the running agent sees it, or whether its configuration would be taken.
+/// Checks the engine step. Uses the running agent's report if there is one, and otherwise tests whether the engine
+/// could start.
 async fn engine(
     settings: &Settings,
     environment: &Environment,
@@ -236,7 +238,7 @@ async fn engine(
     waits(name, &format!("no agent runs here; `forest-agent run` would start {binary}"))
 }
 
-/// Lets nats-server test the configuration that it would get, in a directory that is gone afterwards.
+/// Validates a generated configuration with nats-server, in a temporary directory.
 async fn test_config(settings: &Settings) -> Result<(), Fault> {
     let failed = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, chain(err));
     let dir = tempfile::tempdir().map_err(|err| failed(&err))?;
@@ -283,13 +285,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_outlook_is_the_last() {
+    fn outcomes_are_ordered_by_severity() {
         assert!((Outlook::Ok as u8) < (Outlook::WouldChange as u8));
         assert!((Outlook::WouldChange as u8) < (Outlook::WouldFail as u8));
     }
 
     #[test]
-    fn what_a_running_agent_failed_of_would_fail() {
+    fn step_would_fail_if_the_running_agent_reports_a_failure() {
         let check = |reason: Option<Reason>| Check {
             status: if reason.is_some() { Status::Warn } else { Status::Pass },
             time: String::new(),
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_step_brings_is_no_failure_of_a_later_one() {
+    fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
         let due = |reason| Line::new("secrets", Ok(Look::Differs(Fault::new(reason, "not there yet"))));
         let waits =
             || Line::new("registry", Err(Fault::new(Reason::SecretsMissing, "waits for the secrets")));
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_to_do() {
+    fn failure_line_includes_the_remedy() {
         let fault = Fault::new(Reason::EngineMissing, "there is no /opt/x");
         let text = render(&[Line::new("binaries", Err(fault))], false);
         assert!(

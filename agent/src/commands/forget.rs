@@ -1,5 +1,6 @@
-//! `forest-agent forget NODE`: records that a node is dead for good; the agents of those who stay take it out of the
-//! group and of the registry. With `--rescue` it first brings back the quorum that went with it.
+//! `forest-agent forget NODE`: records that a node is permanently dead. The agents of the remaining nodes then
+//! peer-remove it from the meta group and delete it from the registry. With `--rescue`, the command first restores the
+//! quorum that was lost with the node.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -32,11 +33,12 @@ use crate::share::ShareDir;
 use crate::share::lane::Lane;
 use crate::steps::{self, Registrar, SecretsKeeper};
 
-/// Between two looks at how far it is.
+/// Interval between progress polls.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Longer than taking a node out takes; what is not done then goes on without this command.
+/// Timeout for the removal, longer than it normally takes. After it, the agents continue without this command.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Once the node is out, its streams are waited for so long: one whose only copy was there never finds a leader.
+/// Maximum wait for the streams after the node is removed. A stream whose only replica was on that node never gets a
+/// leader.
 const STREAMS: Duration = Duration::from_secs(20);
 const ASK: Duration = Duration::from_secs(3);
 
@@ -69,7 +71,7 @@ struct Forget<'a> {
     rescue: bool,
 }
 
-/// What came of it.
+/// Result of the command.
 #[derive(Default)]
 struct Told {
     already: bool,
@@ -163,7 +165,7 @@ impl Forget<'_> {
         buried && !leaves && self.entry(registry).is_none()
     }
 
-    /// May it be forgotten?
+    /// Fails if the node must not be removed now.
     async fn judge(&self, registry: &Registry, record: &Record) -> Result<(), Failure> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
@@ -194,7 +196,7 @@ impl Forget<'_> {
         }
     }
 
-    /// What of it answers still.
+    /// Returns which of the node's processes still responds, if any: its agent or its server.
     async fn answers(&self, entry: &Entry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
         let agent = client::identity((ip, entry.health_port()).into()).await;
@@ -229,8 +231,9 @@ impl Forget<'_> {
         Ok(Rescued::ByStandIn)
     }
 
-    /// Until the agents have taken it out, and no stream wants more replicas than there are nodes: what is lowered
-    /// while a server stands in for the dead one needs that one no more.
+    /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
+    /// nodes. Returns the streams that were scaled down. A stream that is scaled down while a standby server replaces
+    /// the dead one no longer needs that server.
     async fn follow(&self, dir: &ShareDir) -> Result<BTreeSet<String>, Failure> {
         let until = Instant::now() + PATIENCE;
         let (mut lowered, mut open, mut asked) = (BTreeSet::new(), true, Instant::now());
@@ -264,13 +267,14 @@ impl Forget<'_> {
         missing
     }
 
-    /// `true`: some stream wants more still, or has no leader. Nothing is asked for one without a leader: the server
-    /// could recreate it empty.
+    /// Scales down the streams that have more than `count` replicas. Returns `true` if any such stream was found or a
+    /// stream was missing from the listing. Leaderless streams are not updated, because the server could recreate them
+    /// empty.
     async fn lower(&self, count: usize, lowered: &mut BTreeSet<String>) -> Result<bool, Unanswered> {
         let api = Api::connect(self.settings.listen.client, ASK).await?;
         let listed = api.list().await?;
         let mut open = !listed.missing.is_empty();
-        // Those are lowered by the node that runs NimsForest, which ends for it.
+        // The node that runs NimsForest scales down these streams, and stops NimsForest to do so.
         let is_kept = |stream: &Stream| {
             self.settings.engine.kind == EngineKind::Nimsforest && KEPT.contains(&stream.name.as_str())
         };
@@ -281,7 +285,7 @@ impl Forget<'_> {
             }
             let leads = stream.leader.as_deref() == Some(self.node.as_str());
             let order = if leads { Order::StepDown } else { Order::Lower(count) };
-            // An old server may refuse what it does; what it is then says.
+            // An old server may return an error and still apply the change. The next listing shows the real state.
             if api.order(stream, &order, self.node.as_str(), &Value::Null).await.is_ok() && !leads {
                 lowered.insert(stream.name.clone());
             }

@@ -1,5 +1,6 @@
-//! NimsForest goes to another node before this one's engine is restarted, as by [`super::promote`] from the other side. A
-//! new nats-server stands in its place here then, which is the restart.
+//! Switchover: moves NimsForest to another node before this node's engine is restarted. It uses the same mechanism as
+//! [`super::promote`], started from the active node. A new standby nats-server then replaces NimsForest here, which
+//! serves as the restart.
 
 use std::time::Duration;
 
@@ -17,12 +18,14 @@ use crate::settings::Settings;
 
 const PAUSE: Duration = Duration::from_millis(250);
 const CONNECT: Duration = Duration::from_secs(2);
-/// It takes five to six seconds. Where it does not come about, NimsForest is started again here.
+/// Timeout for the switchover, which normally takes five to six seconds. If it fails, NimsForest is restarted on this
+/// node.
 const PATIENCE: Duration = Duration::from_secs(45);
-/// A copy that has just moved, or whose server was busy, is not current for a moment.
+/// Maximum wait for a successor. A replica is briefly not current after it has moved or its server was busy.
 const CATCHES_UP: Duration = Duration::from_secs(10);
 
-/// `true`: another node runs it by now. `false`: it is here still, for no other could take it.
+/// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
+/// over.
 pub(super) async fn hand_over(settings: &Settings, limit: Duration) -> bool {
     let asked = Instant::now();
     let (ledger, heir) = loop {
@@ -52,11 +55,11 @@ pub(super) async fn hand_over(settings: &Settings, limit: Duration) -> bool {
 }
 
 enum Heir {
-    /// This node could run it.
+    /// The named node can take over.
     Ready(Box<Ledger>, String),
-    /// None has a current copy of all, or the streams do not answer.
+    /// No node has a current replica of every NimsForest stream, or the streams do not respond.
     NotNow,
-    /// It runs elsewhere, or this node is alone.
+    /// NimsForest does not run on this node, or this is the only node.
     Nobody,
 }
 
@@ -73,7 +76,7 @@ async fn heir(settings: &Settings) -> Heir {
     heir.map_or(Heir::NotNow, |heir| Heir::Ready(Box::new(ledger), heir))
 }
 
-/// The first other node that has a current copy of all.
+/// Returns the first other node that has a current replica of every NimsForest stream.
 fn heir_in(contents: &Contents, me: &str) -> Option<String> {
     let has_all = |node: &String| {
         let has = |stream: &&_| streams::is_current_on(stream, node);
@@ -95,7 +98,7 @@ mod tests {
     use crate::jetstream::streams::Stream;
 
     #[test]
-    fn who_has_current_copies_of_all_can_take_it() {
+    fn successor_is_the_first_node_with_current_replicas_of_all_streams() {
         let contents = |others: [(&str, bool); 2]| {
             let stream = |name: &str| Stream {
                 name: name.to_owned(),

@@ -1,5 +1,6 @@
-//! `forest-agent install`: writes the embedded units, enables and starts the agent's. What the cloud-init calls, and the
-//! only thing that it has to. Run again by a newer agent, it brings the machine to what that one needs.
+//! `forest-agent install`: writes the embedded systemd units, then enables and starts the agent's unit. It is the only
+//! command that cloud-init has to call. Running it again with a newer agent updates the machine to that version's
+//! requirements.
 
 mod ground;
 pub(super) mod unit;
@@ -18,7 +19,7 @@ use crate::settings::Settings;
 
 const UNIT_NAME: &str = "forest-agent.service";
 pub(super) const UNITS: &str = "/etc/systemd/system";
-/// Exists exactly where systemd is the init system (sd_booted(3)).
+/// Directory that exists if and only if systemd is the init system (see `sd_booted(3)`).
 pub(super) const SYSTEMD_RUNS: &str = "/run/systemd/system";
 
 pub(super) fn run(settings: &Settings, common: &Common, environment: &Environment) -> CommandResult {
@@ -47,10 +48,10 @@ pub(super) fn run(settings: &Settings, common: &Common, environment: &Environmen
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Done {
-    /// Nothing had to be written.
+    /// The units were already up to date.
     Stands,
     Started,
-    /// An agent ran by another unit.
+    /// The units changed while an agent was running.
     Renewed,
 }
 
@@ -69,7 +70,7 @@ fn install(settings: &Settings, common: &Common, environment: &Environment) -> a
         }
     }
     if done != Done::Stands {
-        // What systemd does not know yet it reads when it is asked for; a reload takes seconds while a machine boots.
+        // systemd loads new units on demand. Reload only for changed ones, because a reload takes seconds during boot.
         if are_outdated()? {
             systemctl(&["daemon-reload"])?;
         }
@@ -78,18 +79,19 @@ fn install(settings: &Settings, common: &Common, environment: &Environment) -> a
         }
     }
     systemctl(&["enable", "--quiet", "--no-reload", UNIT_NAME])?;
-    // This executable, its settings and the link that starts it have just been written, by programs that sync
-    // nothing: from here on a power cut finds them on the disk.
+    // The binary, its configuration and the unit's symlink were just written by programs that do not sync. Flush them
+    // so that they survive a power cut.
     rustix::fs::sync();
     systemctl(&["start", UNIT_NAME])?;
     if done == Done::Renewed {
-        // A stop would end the engine, and a reload would stay within what the unit was. The next agent adopts it.
+        // A stop would also stop the engine, and a reload would keep the old unit settings. Kill only the agent, so
+        // that the next one adopts the engine.
         systemctl(&["kill", "--kill-who=main", "--signal=KILL", UNIT_NAME])?;
     }
     Ok(done)
 }
 
-/// Goes systemd by texts of our units that were replaced?
+/// Returns whether systemd has loaded outdated versions of the units.
 fn are_outdated() -> anyhow::Result<bool> {
     let needs =
         ask("systemctl", &[&["show", "--property=NeedDaemonReload", "--value"], &unit::NAMES[..]].concat())?;
@@ -100,7 +102,7 @@ pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<()> {
     ask("systemctl", args).map(drop)
 }
 
-/// Runs a program of systemd's to its end, and returns what it says.
+/// Runs a systemd tool to completion and returns its stdout.
 fn ask(program: &str, args: &[&str]) -> anyhow::Result<String> {
     let asked = format!("{program} {}", args.join(" "));
     let output =

@@ -1,5 +1,5 @@
-//! `forest-agent leave`: asks the daemon here to take its node out of the forest, and follows it. The daemon goes on
-//! whether or not anybody follows.
+//! `forest-agent leave`: asks the local daemon to remove its node from the forest, and reports progress. The daemon
+//! continues even if this command is interrupted.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use crate::engine::store::{self, Store};
 use crate::removal::RemovalMarker;
 use crate::settings::Settings;
 
-/// Between two looks at what came of it.
+/// Interval between progress polls.
 const PAUSE: Duration = Duration::from_millis(50);
-/// An agent that is silent for so long is believed to be gone; one that is being replaced is silent for a moment.
+/// Time after which an unresponsive agent is considered dead. An agent that is being replaced is briefly unresponsive.
 const SILENT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(settings: &Settings, common: &Common, force: bool) -> CommandResult {
@@ -35,7 +35,8 @@ pub(super) fn run(settings: &Settings, common: &Common, force: bool) -> CommandR
     Ok(done(settings, common, &intent))
 }
 
-/// Writes the request, or joins one that is under way; `None`: the node has left before.
+/// Writes a leave request or joins the one in progress, and returns its id. Returns `None` if the node has already
+/// left.
 fn ask(settings: &Settings, file: &IntentFile, force: bool) -> Result<Option<String>, Failure> {
     let known = file.read();
     let under_way = known.filter(|intent| intent.state == State::Wanted);
@@ -62,12 +63,12 @@ fn already(settings: &Settings, file: &IntentFile) -> Intent {
     Intent { message, state: State::Left, ..intent }
 }
 
-/// Did it leave by itself, and has it not come back since? Then nothing is lost with this machine.
+/// Returns whether the node was evacuated and its store is still empty. If so, deleting the machine loses no data.
 fn is_emptied(settings: &Settings, intent: &Intent) -> bool {
     intent.emptied && store::look(&settings.engine.data_dir) == Ok(Store::Empty)
 }
 
-/// Until it has left or stays; what it waits for goes to stderr.
+/// Waits until the request has completed or been refused, and prints progress to stderr.
 async fn follow(settings: &Settings, file: &IntentFile, request: &str) -> Result<Intent, Failure> {
     let mut heard = Instant::now();
     let mut said = String::new();

@@ -1,5 +1,6 @@
-//! The commands: each reads the settings, does its one thing and says how it went. Results go to stdout,
-//! diagnostics to stderr; the exit code is 0 for done, 1 for failed, 2 for usage (clap's), 78 for bad config.
+//! The subcommands. Each loads the settings, does its work and reports the result. Results go to stdout and diagnostics
+//! to stderr. The exit code is 0 for success, 1 for failure, 2 for a usage error (from clap) and 78 for an invalid
+//! configuration.
 
 mod anew;
 mod check;
@@ -42,31 +43,33 @@ use crate::state::format;
 use crate::steps::{Kept, Means};
 use output::{explain, print_json};
 
-/// `EX_CONFIG` of sysexits: the configuration is bad. systemd is told not to start the agent again after it.
+/// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
+/// code.
 const EXIT_CONFIG: u8 = 78;
 
-/// What the agent takes from its process's environment; read once, in main.
+/// The values that the agent takes from its process environment. They are read once, in `main`.
 #[derive(Debug, Clone)]
 pub struct Environment {
-    /// This executable, as it was started; a newer file may stand there later.
+    /// Path by which this executable was started. A newer binary may be installed there later.
     pub executable: Option<PathBuf>,
-    /// Logging.
+    /// Logging settings.
     pub log: LogEnv,
-    /// `NO_COLOR`: its user wants none.
+    /// Whether `NO_COLOR` disables coloured output.
     pub no_colour: bool,
-    /// What children get of it.
+    /// Variables that child processes inherit.
     pub for_children: Vec<(OsString, OsString)>,
-    /// `FOREST_AGENT_ENGINE_USER`, as the unit has it: who the servers run as, where agent.yaml does not say.
+    /// `FOREST_AGENT_ENGINE_USER`, set by the unit: the user that the servers run as if `agent.yaml` names none.
     pub engine_user: Option<String>,
-    /// `FOREST_AGENT_SHARE_SOCKET`, as the unit has it: where the share's mounting is asked for. `None`: the agent mounts
-    /// it itself.
+    /// `FOREST_AGENT_SHARE_SOCKET`, set by the unit: the socket of the mount helper. With `None`, the agent mounts the
+    /// share itself.
     pub share_socket: Option<PathBuf>,
-    /// The limits of the registry's algorithm. Agents of one forest that differ in them take each other's leases away.
+    /// Timeouts of the registry's update algorithm. All agents of a forest must use the same values, or they break each
+    /// other's leases.
     pub limits: Limits,
 }
 
 impl Environment {
-    /// The environment of this process.
+    /// Reads the environment of this process.
     #[must_use]
     pub fn of_process() -> Self {
         Self {
@@ -84,8 +87,8 @@ impl Environment {
     }
 }
 
-/// The path by which this program was started, where that still leads to it: a symlink may lead to a newer one
-/// later. Else the file itself.
+/// Returns the path by which this program was started if it still resolves to the running binary, and otherwise the
+/// binary's own path. The former is preferred because a symlink may point to a newer binary later.
 fn executable(started_as: Option<OsString>, file: Option<PathBuf>) -> Option<PathBuf> {
     let named = started_as.map(PathBuf::from).filter(|path| path.components().count() > 1);
     let named = named.and_then(|path| std::path::absolute(path).ok());
@@ -95,20 +98,20 @@ fn executable(started_as: Option<OsString>, file: Option<PathBuf>) -> Option<Pat
 }
 
 impl Environment {
-    /// Where programs are looked up.
+    /// Returns the `PATH` used to find programs.
     fn path(&self) -> Option<&OsStr> {
         let path = self.for_children.iter().find(|(name, _)| name == "PATH");
         path.map(|(_, value)| value.as_os_str())
     }
 
-    /// What the steps are made with.
+    /// Returns the dependencies needed to construct the steps.
     fn means<'a>(&'a self, kept: Kept, versions: &'a Versions) -> Means<'a> {
         let (limits, path, share_socket) = (self.limits.clone(), self.path(), self.share_socket.as_deref());
         Means { limits, kept, path, versions, share_socket }
     }
 }
 
-/// Carries out a command; the exit code says how it went.
+/// Runs a command and returns its exit code.
 #[must_use]
 pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
     let common = cli.command.common();
@@ -138,7 +141,7 @@ pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
         Command::Install(common) => install::run(&settings, common, environment),
         Command::Uninstall { data, common } => uninstall::run(&settings, common, environment, *data),
         Command::Rejoin(common) => rejoin::run(&settings, common, environment),
-        // They need no settings from here, and have been answered.
+        // These commands were handled above, before the settings were loaded.
         Command::Completions { .. } | Command::Mount(_) => Ok(ExitCode::SUCCESS),
         Command::Register { dry_run, common } => register::run(&settings, common, environment, *dry_run),
         Command::Check(common) => check::run(&settings, common, environment),
@@ -176,7 +179,7 @@ fn require_readable_state(state_dir: &Path) -> Result<(), Failure> {
     })
 }
 
-/// Says why a command failed, if it did.
+/// Prints the error of a failed command, and returns the exit code.
 fn conclude(result: CommandResult, json: bool) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
         if json {
@@ -190,7 +193,7 @@ fn conclude(result: CommandResult, json: bool) -> ExitCode {
     output::delivered(code)
 }
 
-/// Shows what clap says of a command line that leads nowhere: help, the version, or a mistake.
+/// Prints clap's output for a command line that runs no command: help, the version or a usage error.
 #[must_use]
 pub fn help(refusal: &clap::Error) -> ExitCode {
     output::printed(refusal.print());
@@ -215,7 +218,7 @@ fn refuse(err: &ConfigError, json: bool) -> ExitCode {
     ExitCode::from(EXIT_CONFIG)
 }
 
-/// Why a command failed, with its exit code and a stable reason.
+/// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
 struct Failure {
     error: anyhow::Error,
@@ -242,7 +245,7 @@ impl From<Fault> for Failure {
 }
 
 impl From<crate::files::FileError> for Failure {
-    /// Of state_dir or runtime_dir.
+    /// Converts an error on a file in `state_dir` or `runtime_dir`.
     fn from(err: crate::files::FileError) -> Self {
         let denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
         let fault = Fault::new(Reason::StateDir, chain(&err));
@@ -250,7 +253,7 @@ impl From<crate::files::FileError> for Failure {
     }
 }
 
-/// Runs one future to its end on a runtime of its own, for the commands that ask something and are done.
+/// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.
 fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|err| Failure::new("no_runtime", err))?.block_on(future))
@@ -263,14 +266,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_symlink_that_leads_here_is_kept() {
+    fn executable_path_keeps_a_symlink_that_resolves_to_the_running_binary() {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("agent-1"), dir.path().join("agent"));
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let found = |started_as: &Path| executable(Some(started_as.into()), Some(file.clone()));
         assert_eq!(found(&link), Some(link.clone()));
-        // Looked up in PATH, or another program's name: the file itself.
+        // A bare name from `PATH`, or another program's path, falls back to the binary's own path.
         assert_eq!(found("agent".as_ref()), Some(file.clone()));
         assert_eq!(found("/bin/true".as_ref()), Some(file.clone()));
     }

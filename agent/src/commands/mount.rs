@@ -1,5 +1,6 @@
-//! `forest-agent mount`: what forest-share.service runs. It mounts the share for an agent that may not, each time
-//! somebody connects to the socket that is its standard input; nobody for a while, and it ends until the next.
+//! `forest-agent mount`: the mount helper that `forest-share.service` runs for an agent that is not allowed to mount.
+//! It mounts the share on each connection to the listening socket that is its standard input. It exits when idle, and
+//! systemd starts it again on the next connection.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -18,7 +19,7 @@ use crate::logging;
 use crate::settings::{Settings, Share};
 use crate::share::{ShareStep, request};
 
-/// An agent that fails asks again sooner.
+/// Idle time after which the helper exits. An agent whose mount failed retries sooner than this.
 const IDLE: Duration = Duration::from_secs(90);
 
 pub(super) fn run(common: &Common, environment: &Environment) -> CommandResult {
@@ -31,7 +32,7 @@ pub(super) fn run(common: &Common, environment: &Environment) -> CommandResult {
     let mut last = None;
     while is_asked(&listener)? {
         let (mut asker, _) = listener.accept().map_err(|err| Failure::new("no_socket", err))?;
-        // Read anew each time: whoever is asked must not know better than agent.yaml.
+        // Reload `agent.yaml` for every request, so that the helper never uses outdated settings.
         let mounted = share(common).and_then(|share| mount(share, &mut last));
         if let Err(err) = request::answer(&mut asker, mounted) {
             tracing::warn!(%err, "whoever asked has gone");
@@ -58,7 +59,8 @@ fn share(common: &Common) -> Result<Share, Fault> {
     settings.share.ok_or_else(|| Fault::new(Reason::ShareNotMounted, "agent.yaml has no share to be mounted"))
 }
 
-/// `last`: the step for the share of before. Its lanes may hang still, and are not to be doubled.
+/// Mounts `share`. `last` caches the mount step and is reused while the share is unchanged, because its I/O workers may
+/// still be blocked and must not be duplicated.
 fn mount(share: Share, last: &mut Option<(Share, ShareStep)>) -> Result<String, Fault> {
     let (_, step) = match last.take().filter(|(known, _)| *known == share) {
         Some(known) => last.insert(known),

@@ -1,4 +1,4 @@
-//! The one place that prints: results to stdout, diagnostics to stderr. A reader that went away (`| head`) is no
+//! All command output: results go to stdout and diagnostics to stderr. A closed pipe (as with `| head`) is not an
 //! error.
 
 use std::io::{self, IsTerminal, Write};
@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use super::Environment;
 
-/// Was there a result that could not be written?
+/// Set if writing a result to stdout has failed.
 static UNWRITTEN: AtomicBool = AtomicBool::new(false);
 
-/// A result, as text; a newline is added.
+/// Prints a result as text, followed by a newline.
 pub(super) fn print(text: &str) {
     let mut out = io::stdout().lock();
     printed(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
 
-/// Notes how the writing of a result went, and says it where it went wrong, as on a full disk.
+/// Records and reports a failure to write a result, for example on a full disk.
 pub(super) fn printed(result: io::Result<()>) {
     match result {
         Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
@@ -29,12 +29,12 @@ pub(super) fn printed(result: io::Result<()>) {
     }
 }
 
-/// How a command ends whose results were printed: failed, where one of them could not be written.
+/// Returns `code`, or a failure code if any result could not be written.
 pub(super) fn delivered(code: ExitCode) -> ExitCode {
     if UNWRITTEN.load(Ordering::Relaxed) { ExitCode::FAILURE } else { code }
 }
 
-/// A result, as JSON on several lines.
+/// Prints a result as pretty-printed JSON.
 pub(super) fn print_json(value: &Value) {
     print(&format!("{value:#}"));
 }
@@ -43,7 +43,7 @@ pub(super) fn explain(text: &str) {
     let _ = writeln!(io::stderr().lock(), "forest-agent: {text}");
 }
 
-/// Does a person look at stdout who wants colours?
+/// Returns whether to use colours: stdout is a terminal and `NO_COLOR` is not set.
 pub(super) fn is_coloured(environment: &Environment) -> bool {
     io::stdout().is_terminal() && !environment.no_colour
 }

@@ -1,5 +1,5 @@
-//! What `check` asks of the machine beside the steps: are the agent's own directories its own, and the ports free?
-//! Looks, and touches nothing.
+//! Checks of the machine that `check` runs in addition to the steps: ownership of the agent's directories, binary
+//! versions and free ports. Nothing is changed.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +16,8 @@ use crate::settings::{EngineKind, Settings};
 use crate::state::format;
 use crate::steps::{Look, can_make};
 
-/// state_dir and runtime_dir.
+/// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
+/// readable.
 pub(super) fn own_dirs(settings: &Settings) -> Result<Look, Fault> {
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         can_make(dir, Reason::StateDir)?;
@@ -47,7 +48,7 @@ pub(super) fn supported_binaries(settings: &Settings, path: Option<&OsStr>) -> R
     Ok(())
 }
 
-/// Are the ports of `listen` free, or held by children that an earlier agent left?
+/// Checks that each port in `listen` is free or held by a child of a previous agent.
 pub(super) fn ports(settings: &Settings) -> Result<(), Fault> {
     let listen = settings.listen;
     let ours = children(settings);
@@ -70,7 +71,7 @@ fn taken(key: &str, at: SocketAddr, holder: &Holder) -> Fault {
     Fault::new(Reason::EnginePortTaken, format!("{at} (listen.{key}) is taken by {holder}"))
 }
 
-/// The pids that the last agent recorded of its children.
+/// Returns the pids of the children that the last agent recorded.
 fn children(settings: &Settings) -> BTreeSet<u32> {
     let text = std::fs::read(settings.runtime_dir.join("children.json")).unwrap_or_default();
     let record: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_is_taken_is_named_with_its_holder() {
+    fn port_in_use_is_reported_with_the_pid_that_holds_it() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = socket.local_addr().unwrap();
         let text = format!("forest_id: grove\nnode_id: n\nlisten: {{ client: \"{at}\" }}\n");

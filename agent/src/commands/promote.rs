@@ -1,5 +1,6 @@
-//! `forest-agent promote`: NimsForest moves to this node. It wishes for that where the agents write whose turn it is; the
-//! node that runs NimsForest heeds it, lets it finish what it has begun, and gives it up; this one's daemon takes it over.
+//! `forest-agent promote`: moves NimsForest to this node. The command writes a promote request to the leader lease
+//! stream. The active node sees it, lets NimsForest finish its work in progress, and releases the lease. This node's
+//! daemon then takes over.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::settings::{EngineKind, Settings};
 
 const PAUSE: Duration = Duration::from_millis(250);
 const CONNECT: Duration = Duration::from_secs(2);
-/// Leaders are elected and copies catch up within so long, or something is wrong.
+/// Maximum wait for leader elections to finish and replicas to catch up.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> CommandResult {
@@ -38,7 +39,7 @@ pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> Comm
     Ok(ExitCode::SUCCESS)
 }
 
-/// How long it took; `None`: it runs here already.
+/// Promotes this node and returns how long that took, or `None` if NimsForest already runs here.
 async fn promote(settings: &Settings, limit: Duration) -> Result<Option<Duration>, Failure> {
     if settings.engine.kind != EngineKind::Nimsforest {
         let message =
@@ -82,14 +83,15 @@ async fn promote(settings: &Settings, limit: Duration) -> Result<Option<Duration
     Err(late(settings, &ledger, limit, why).await)
 }
 
-/// Does NimsForest work on this node? What it only warns of does not keep it from that.
+/// Returns whether NimsForest is active and working on the reporting node. Warnings are ignored, except
+/// `nimsforest_runtime`.
 pub(super) fn works(report: &HealthReport) -> bool {
     let check = &report.checks[CheckName::EngineProcess];
     let half = check.is(Reason::NimsforestRuntime);
     report.role == Role::Active && check.status != Status::Fail && !half
 }
 
-/// Where a wish is written, if this one can come true.
+/// Checks that this node can be promoted, and returns the lease stream to write the request to.
 async fn may_wish(settings: &Settings) -> Result<Ledger, Fault> {
     let me = settings.node.as_str();
     let silent = |err: Unanswered| {
@@ -130,7 +132,7 @@ fn too_few() -> Fault {
     Fault::new(Reason::NotSupported, message).advise("add nodes first: morpheus grow FOREST --nodes 1")
 }
 
-/// It did not come in time.
+/// Builds the error for a promotion that timed out.
 async fn late(settings: &Settings, ledger: &Ledger, limit: Duration, why: Option<String>) -> Failure {
     let me = settings.node.as_str();
     let holder = ledger.read().await.ok().flatten().map(|found| found.claim.holder);

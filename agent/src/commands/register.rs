@@ -1,4 +1,4 @@
-//! `forest-agent register`: this node's entry, put into the registry once, or shown.
+//! `forest-agent register`: writes this node's entry to the registry once, or previews it with `--dry-run`.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -42,12 +42,12 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// What is told: of a change, or of what one would be.
+/// The change that was made, or that a dry run would make.
 struct Shown {
     action: &'static str,
     entry: Value,
     diff: String,
-    /// Why the entry has the address that it has.
+    /// Explanation of how the entry's address was chosen.
     why: String,
     note: Option<String>,
     dry_run: bool,
@@ -88,7 +88,8 @@ fn done(action: &str) -> &'static str {
     }
 }
 
-/// The registry's directory. Without a share a missing one is made, unless nothing is to be touched: then `None`.
+/// Opens the registry's directory. If no share is configured, a missing directory is created, except that a dry run
+/// returns `None` instead.
 pub(super) async fn open(
     settings: &Settings,
     lane: Arc<Lane>,
@@ -119,11 +120,12 @@ async fn register(
     dir: Option<Arc<ShareDir>>,
 ) -> Result<Shown, Failure> {
     let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry's directory went away"))?;
-    // For the lock that keeps this host's updaters in a queue.
+    // This directory holds the lock that queues this host's registry writers.
     own_dir(&settings.runtime_dir)?;
     let known = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
     let (place, why) = AddressStep::seen_once(settings, known.as_ref()).find(known.as_ref())?;
-    // Before the first entry: whoever sees one lives by what was founded.
+    // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
+    // that record.
     own_dir(&settings.state_dir)?;
     let keeper = SecretsKeeper::new(registrar.clone());
     if !keeper.is_founded(&dir).await {
@@ -184,7 +186,8 @@ fn current(
     }
 }
 
-/// Who lacks the right to read is told so, and by the exit code that this is not worth a second try.
+/// Converts a fault to a failure. A permission error gets the configuration exit code, which signals that a retry will
+/// not help.
 fn refused(fault: Fault) -> Failure {
     let denied = fault.advice.as_deref() == Some(SUDO);
     let failure = Failure::from(fault);

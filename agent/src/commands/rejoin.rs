@@ -1,5 +1,5 @@
-//! `forest-agent rejoin`: brings a node back that has left its forest, or was taken out of it. It comes back as a stranger
-//! does, with an empty store: the group knows its old one no more, which is kept beside it.
+//! `forest-agent rejoin`: brings back a node that left its forest or was removed from it. It joins like a new node,
+//! with an empty store, because the meta group no longer knows the old one. The old store is moved aside and kept.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -27,9 +27,10 @@ use crate::share::ShareDir;
 use crate::share::lane::Lane;
 use crate::steps::{Registrar, SecretsKeeper, read_fault};
 
-/// Between two looks at the agent.
+/// Interval between polls of the agent.
 const PAUSE: Duration = Duration::from_millis(200);
-/// An engine lets its clients go first; an agent looks at the registry every few seconds.
+/// Overall timeout. It allows for the engine's lame duck period and for the few seconds between the agent's registry
+/// reads.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> CommandResult {
@@ -51,9 +52,9 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
     Ok(ExitCode::SUCCESS)
 }
 
-/// `false`: the node is in the forest.
+/// Readmits the node. Returns `false` if it was never removed.
 async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<bool, Failure> {
-    // Only it can tell that the engine of before has ended, and only it starts the next one.
+    // The daemon must be running: only it knows when the old engine has stopped, and only it starts the new one.
     status::ask(settings).await?;
     let lane = Arc::new(Lane::new("registry-read"));
     let registrar = Registrar::new(Arc::clone(settings), environment.limits.clone(), Arc::clone(&lane));
@@ -80,7 +81,7 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
     MarkerFile::new(settings).remove()?;
     registrar.change(&dir, move |registry| readmit(registry, &forest, &node, Timestamp::now())).await?;
     loop {
-        // Again: an agent that was just reading the registry of before notes its removal once more.
+        // Remove the marker on every pass, because an agent that was reading the old registry may write it again.
         marker.remove()?;
         let report = status::ask(settings).await?;
         if !report.checks[CheckName::EngineProcess].is(Reason::Removed) {
@@ -90,13 +91,13 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
     }
 }
 
-/// Is the whole forest on its way out?
+/// Returns whether the whole forest is being torn down.
 fn is_falling(settings: &Settings, registry: &Registry) -> bool {
     let status = registry.forest(&settings.forest).and_then(|record| record.get("status"));
     status.and_then(Value::as_str) == Some("removing")
 }
 
-/// Until that is over they would put the tombstone back.
+/// Returns whether the other nodes are still removing this one. Until they finish, they would restore the tombstone.
 async fn others_take_it_out(
     settings: &Settings,
     keeper: &SecretsKeeper,
@@ -112,7 +113,7 @@ async fn others_take_it_out(
     }
 }
 
-/// Waits until the node has left, and its engine is gone.
+/// Waits until the node has left and its engine has stopped.
 async fn engine_has_ended(settings: &Settings, until: Instant) -> Result<(), Failure> {
     let file = IntentFile::new(settings);
     loop {

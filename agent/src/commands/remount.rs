@@ -1,6 +1,6 @@
-//! `forest-agent remount`: from now on the share is opened by another account, which standard input tells. That is tried at a
-//! place of its own first; agent.yaml and the mount change only once it leads to the registry of this node's forest. Run again,
-//! it finds what is done.
+//! `forest-agent remount`: switches the share to another account, which is read from standard input. The account is
+//! first tested on a temporary mountpoint. `agent.yaml` and the real mount are changed only if it gives access to the
+//! registry of this node's forest. The command is safe to run again.
 
 use std::fs;
 use std::io::Read as _;
@@ -25,15 +25,15 @@ use crate::files;
 use crate::settings::{Settings, Share};
 use crate::share::ShareStep;
 
-/// No account is told by more bytes.
+/// Maximum number of bytes read from standard input.
 const LONGEST: u64 = 4 << 10;
-/// So long another one may be at work, or a newer program come.
+/// Maximum wait for a concurrent `remount` or `upgrade` to finish.
 const WAITING: Duration = Duration::from_secs(120);
 const TRIES: u32 = 5;
-/// So long the registry may take to be read.
+/// Timeout for reading the registry.
 const READING: Duration = Duration::from_secs(20);
 
-/// What is read from standard input, one JSON object.
+/// The new account, read from standard input as one JSON object.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Account {
@@ -52,7 +52,7 @@ pub(super) fn run(settings: &Settings, common: &Common) -> CommandResult {
     let account = account()?;
     let (old, new) = block_on(async {
         let _lock = upgrade::lock(settings, WAITING).await?;
-        // As it stands now: others may have changed it while they were waited for.
+        // Reload the settings, because they may have changed while this command waited for the lock.
         let now = Settings::load(&common.config).map_err(|err| refused(err.reason(), &err.to_string()))?;
         let share = now.share.clone().ok_or_else(|| {
             let why = "agent.yaml has no share: the registry lies in a directory of this machine";
@@ -83,7 +83,7 @@ fn account() -> Result<Account, Failure> {
     let mut text = String::new();
     std::io::stdin().take(LONGEST).read_to_string(&mut text).map_err(|err| wrong(err.to_string()))?;
     let text = Secret::from(text);
-    // What is wrong is told by its place alone: it may stand in the password.
+    // Report only the position of a parse error, because the offending text may be part of the password.
     serde_json::from_str(text.expose())
         .map_err(|err| wrong(format!("{:?} at line {}, column {}", err.classify(), err.line(), err.column())))
 }
@@ -107,7 +107,7 @@ impl Remount<'_> {
         })?;
         explain(&format!("trying {} as {}", account.source, account.username));
         self.try_out(&new, &account.password).await?;
-        // From here on a boot by either file finds a share that opens.
+        // Write the password first, so that after a crash both the old and the new `agent.yaml` name a working account.
         files::put(&password_file, format!("{}\n", account.password.expose()).as_bytes(), 0o600)?;
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
         files::put(self.config, next.as_bytes(), mode)?;
@@ -115,13 +115,14 @@ impl Remount<'_> {
         go_over(&new).await?;
         upgrade::reload(self.settings).await?;
         if self.share.password_file != new.password_file {
-            // One that stays opens nothing for long.
+            // A leftover file does little harm, because the old password will not be valid for long.
             let _ = fs::remove_file(&self.share.password_file);
         }
         Ok(new)
     }
 
-    /// A file for each account: agent.yaml, which names it, changes in one step.
+    /// Returns the password file for `username`. Each account has its own file, so that replacing `agent.yaml` switches
+    /// accounts atomically.
     fn password_file(&self, username: &str) -> Result<PathBuf, Failure> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_plain) {
@@ -131,7 +132,8 @@ impl Remount<'_> {
         Ok(self.share.password_file.with_file_name(format!("{username}.password")))
     }
 
-    /// The share by the new text, if that says what was told, and nothing else is changed by it.
+    /// Parses the edited `agent.yaml` and returns its share. Returns `None` unless the share has the requested values
+    /// and all other settings are unchanged.
     fn as_told(&self, next: &str, account: &Account, password_file: &Path) -> Option<Share> {
         let mut parsed = Settings::parse(next, self.config).ok()?;
         let new = parsed.share.take()?;
@@ -143,7 +145,8 @@ impl Remount<'_> {
         (is_told && parsed == before).then_some(new)
     }
 
-    /// Does it open the directory in which this forest is recorded? Mounted aside, whatever an earlier try has left there.
+    /// Checks that the account gives access to a registry that contains this forest. Uses a temporary mountpoint, and
+    /// first detaches anything that an earlier attempt left there.
     async fn try_out(&self, new: &Share, password: &Secret) -> Result<(), Failure> {
         let aside = |name: &str| self.settings.runtime_dir.join(name);
         let (mountpoint, password_file) = (aside("share.tried"), aside("share.tried.password"));
@@ -187,8 +190,8 @@ impl Remount<'_> {
     }
 }
 
-/// The old mount is let go, even where it hangs; what is open there stays open. Whoever mounts for the agent may just have
-/// read agent.yaml as it was, and put it back: then once more.
+/// Replaces the mount. The old one is detached even if it hangs, and files that are open on it stay open. Retries,
+/// because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
 async fn go_over(new: &Share) -> Result<(), Failure> {
     let step = ShareStep::new(new.clone());
     for _ in 0..TRIES {
@@ -201,7 +204,8 @@ async fn go_over(new: &Share) -> Result<(), Failure> {
     Err(refused(Reason::ShareMountFailed, &why))
 }
 
-/// agent.yaml with another account in `share`, as far as that is written plainly: a line for each key.
+/// Returns the text of `agent.yaml` with another account in `share`. Only block style, with one line per key, is
+/// rewritten.
 fn pointed_at(text: &str, account: &Account, password_file: &Path) -> String {
     let password_file = password_file.display().to_string();
     let values =
@@ -219,7 +223,7 @@ fn pointed_at(text: &str, account: &Account, password_file: &Path) -> String {
             continue;
         };
         lines.push(format!("{indent}{name} {value}"));
-        // It may be left out, where it is the usual one.
+        // The original omits `password_file` if it uses the default path.
         if *name == "username:" && !is_named {
             lines.push(format!("{indent}password_file: {password_file}"));
         }
@@ -240,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_alone_is_pointed_elsewhere() {
+    fn rewriting_the_account_changes_only_the_share_settings() {
         let text = "forest_id: grove\nnode_id: n1\n# share: no\nshare:\n  source: //old/backup/x\n  username: u1\n  \
                     password_file: /etc/morpheus/storagebox.password\nengine:\n  kind: nats-server\n  env: { username: u1 }\n";
         let account = Account {

@@ -1,5 +1,5 @@
-//! `forest-agent restart`: lets the daemon restart the engine by what is configured now, and waits until it is well.
-//! Its clients are told to go elsewhere first. The way by which another executable comes to run.
+//! `forest-agent restart`: asks the daemon to restart the engine with the current configuration, and waits until it is
+//! healthy. The engine drains its clients first. This is how a new engine binary is put into service.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -22,7 +22,8 @@ use crate::settings::{EngineKind, Settings};
 use crate::steps;
 
 const PAUSE: Duration = Duration::from_millis(100);
-/// So long NimsForest has to stay well: its server answers before its application has begun, which may end it.
+/// Time for which NimsForest must stay healthy. Its server responds before the application has started, and that
+/// startup can still fail.
 const STEADY: Duration = Duration::from_secs(3);
 
 pub(super) fn run(settings: &Settings, common: &Common, limit: Duration, downgrade: bool) -> CommandResult {
@@ -35,13 +36,13 @@ pub(super) fn run(settings: &Settings, common: &Common, limit: Duration, downgra
     Ok(ExitCode::SUCCESS)
 }
 
-/// What `--json` says of an engine that runs.
+/// Returns the `--json` output for a running engine.
 pub(super) fn as_json(report: &HealthReport) -> Value {
     let (version, pid) = (&report.engine.version, report.engine.pid);
     json!({"node_id": report.node_id, "version": version, "pid": pid, "error": null})
 }
 
-/// The same for a person.
+/// Returns the human-readable output for a running engine.
 pub(super) fn in_words(report: &HealthReport) -> String {
     let version = report.engine.version.as_deref().unwrap_or("of unknown version");
     format!("{} {version} runs on {}", report.engine.kind, report.node_id)
@@ -55,7 +56,7 @@ pub(super) async fn restart(
     let file = RestartFile::new(settings);
     let until = Instant::now() + limit;
     let mut before = status::ask(settings).await?;
-    // An agent that has just begun has not found its engine yet.
+    // A newly started agent has not adopted its engine yet.
     while before.engine.pid.is_none() && Instant::now() < until {
         tokio::time::sleep(PAUSE).await;
         before = status::ask(settings).await?;
@@ -72,10 +73,10 @@ pub(super) async fn restart(
         if downgrade {
             written.accept(binary)?;
         }
-        // What could not be started again is not ended.
+        // Do not stop an engine that could not be started again.
         written.admits(binary)?;
         if before.role == Role::Active && hand_over(settings, limit).await {
-            // What runs here now was started after that was asked for, by what is configured.
+            // The switchover started a new server here with the current configuration, so no further restart is needed.
             let now = status::ask(settings).await?;
             return until_well(settings, &now, until, || true).await;
         }
@@ -85,7 +86,8 @@ pub(super) async fn restart(
     until_well(settings, &before, until, || file.read().is_none()).await
 }
 
-/// Waits for an engine that is well, once `begun` says that it is the one that is meant; `before` is what the agent said.
+/// Waits until `begun` confirms that the restart has happened and the engine is healthy. `before` is the health report
+/// from before the wait.
 pub(super) async fn until_well(
     settings: &Settings,
     before: &HealthReport,
@@ -94,16 +96,16 @@ pub(super) async fn until_well(
 ) -> Result<HealthReport, Failure> {
     let asked = Instant::now();
     let steady = if settings.engine.kind == EngineKind::Nimsforest { STEADY } else { Duration::ZERO };
-    // The process that is well, and since when.
+    // Pid of the healthy process, and the time since which it has been healthy.
     let mut well: Option<(Option<u32>, Instant)> = None;
     let mut why = complaint(before).map(|(_, said)| (Weight::Passing, said));
     while Instant::now() < until {
-        // Asked first: a report of before says nothing of what has begun since.
+        // Evaluate this before fetching the report, because an older report could describe the previous process.
         let has_begun = begun();
         if let Ok(report) = status::look(settings).await {
             let pid = report.engine.pid;
             let since = well.filter(|(known, _)| *known == pid).map_or_else(Instant::now, |(_, since)| since);
-            // While NimsForest's next start is made ready a well server stands in its place.
+            // A healthy standby server runs while NimsForest's next start is prepared, and must not count.
             let is_back = before.role != Role::Active || report.role == Role::Active;
             well = (has_begun && is_back && is_well(&report)).then_some((pid, since));
             if well.is_some() && since.elapsed() >= steady {
@@ -126,18 +128,19 @@ fn is_well(report: &HealthReport) -> bool {
     asked.iter().all(|name| report.checks[*name].is_settled())
 }
 
-/// How much a complaint tells of why the engine does not come.
+/// Rank of a failing check by how well it explains why the engine is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Weight {
-    /// That is on its way, or was so before.
+    /// The problem is transient, or existed before the restart.
     Passing,
-    /// What its present life lacks.
+    /// The problem concerns the running process.
     Lack,
-    /// Why it ended.
+    /// The problem is the reason why the engine exited.
     End,
 }
 
-/// What is wrong; that it ends or starts is what was asked for.
+/// Returns the first check that does not pass, with its rank. Returns `None` if that check only reports the expected
+/// stop or start.
 fn complaint(report: &HealthReport) -> Option<(Weight, String)> {
     let (key, check) = report.checks.iter().into_iter().find(|(_, check)| check.status != Status::Pass)?;
     let starts = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
@@ -149,7 +152,7 @@ fn complaint(report: &HealthReport) -> Option<(Weight, String)> {
     (!starts.iter().any(|reason| check.is(*reason))).then(|| (weight, format!("{key}: {}", check.output)))
 }
 
-/// A newer server among older ones leads them.
+/// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed.
 async fn lead(settings: &Settings) {
     let secrets = steps::kept_secrets(&settings.state_dir);
     match handover::take_over_from_older(settings, secrets.as_ref()).await {

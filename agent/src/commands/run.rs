@@ -1,4 +1,4 @@
-//! `forest-agent run`: the daemon, from its lock to its end, or to the newer agent that takes its place.
+//! `forest-agent run`: the daemon. It takes the instance lock and runs until it is stopped or execs a newer agent.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -37,22 +37,22 @@ use crate::state::format;
 use crate::steps::{self, Kept};
 use crate::{logging, probe, systemd};
 
-/// How long a newer agent may take to say its version before it is believed to be broken. On a machine with a slow disk and a
-/// busy processor ten seconds were too few, and the old one went on for good.
+/// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
+/// a busy CPU, where the old agent then kept running permanently.
 const VERSION_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Between two tries to execute a file that is busy.
+/// Delay between attempts to execute a file that is still open for writing.
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A thread that waited for the disk or the share ends, if nobody has work for it within this: one stays, for the
-/// look at the disks each second.
+/// Idle time after which a blocking thread exits. It is just long enough to keep one thread alive for the disk check
+/// that runs every second.
 const SPARE_THREAD: Duration = Duration::from_millis(1500);
 
-/// How long an end waits for an update of the registry that is under way: it holds the lease.
+/// Maximum wait at shutdown for a registry update in progress, which holds the lease.
 const UPDATE_BOUND: Duration = Duration::from_secs(10);
 
 pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> CommandResult {
-    // Before there is any other thread, and before anything takes time.
+    // Block signals before any other thread exists and before any slow work.
     let signals = Signals::block().map_err(|err| Failure::new("no_signals", err))?;
     logging::init(&environment.log);
     for dir in [&settings.state_dir, &settings.runtime_dir] {
@@ -74,13 +74,13 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
         let runtime = runtime.worker_threads(2).thread_keep_alive(SPARE_THREAD).enable_all().build();
         let runtime = runtime.map_err(|err| Failure::new("no_runtime", err))?;
         let ending = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
-        // A thread that hangs on the share must not hold up the end.
+        // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
         match ending? {
             Ending::Stop => return Ok(ExitCode::SUCCESS),
-            // A stop that came too late for the driver: this agent takes its children back, and stops them.
+            // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
             Ending::Reload if signals.stop_was_asked() => {}
-            // Comes back only if it failed; then this agent goes on with the same children.
+            // The exec returns only on failure. This agent then continues with the same children.
             Ending::Reload => tracing::error!("{}; this agent goes on", replace(&lock, environment)),
         }
     }
@@ -106,7 +106,8 @@ fn lock(path: &Path) -> Result<InstanceLock, Failure> {
     })
 }
 
-/// Replaces this process by the executable that stands at its path now; the lock goes along.
+/// Execs the binary that is now at this executable's path, passing on the instance lock. Returns an error message if
+/// that fails.
 fn replace(lock: &InstanceLock, environment: &Environment) -> String {
     let Some(executable) = &environment.executable else {
         return "the path of this executable is not known".to_owned();
@@ -127,12 +128,12 @@ async fn serve(
 ) -> Result<Ending, Failure> {
     let (requests, inbox) = mpsc::unbounded_channel();
     if signals.stop_was_asked() {
-        // The inbox is at hand.
+        // The send cannot fail, because the receiver is still in scope.
         let _ = requests.send(Request::Stop);
     }
     let listener = signals.listen(requests).map_err(|err| Failure::new("no_signals", err))?;
     let stop = CancellationToken::new();
-    // Makes the installation's id, by which a machine that has none is known to the others and to its own commands.
+    // This also creates the instance id, which identifies the installation to other nodes and to local commands.
     let children =
         Children::open(&settings.state_dir, &settings.runtime_dir, environment.for_children.clone())?;
     let children = children.heard_by(ears(&settings));
@@ -141,7 +142,7 @@ async fn serve(
     let versions = Versions::default();
     let mut engines = own_store::engine_gate(&settings, &versions);
     if let Some(forwarder) = &forwarder {
-        // What is started may want to listen there itself.
+        // The new engine may need to listen on the proxy's port itself.
         let release = forwarder.release();
         engines = engines.after(move || release.wait());
     }
@@ -194,7 +195,7 @@ async fn serve(
     answering.abort();
     stop.cancel();
     server.stopped().await;
-    // It ends by itself then.
+    // The task exits by itself after the cancellation.
     let _ = keeping.await;
     if let Some(forwarder) = forwarder {
         forwarder.stopped().await;
@@ -206,7 +207,7 @@ async fn serve(
     Ok(ending)
 }
 
-/// Only NimsForest's clients need one.
+/// Starts the client proxy if the engine is NimsForest.
 fn forwarder(
     settings: &Settings,
     published: &watch::Receiver<Arc<Snapshot>>,
@@ -219,16 +220,17 @@ fn forwarder(
     started.map(Some).map_err(|err| Failure::new("no_thread", err))
 }
 
-/// Before the first line is read: what an engine of before was given hides itself from then on.
+/// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted
+/// engine are hidden too.
 fn ears(settings: &Settings) -> Ears {
     let (masks, secrets) = (Masks::default(), steps::kept_secrets(&settings.state_dir));
-    // What cannot be told is said when the engine is to be started.
+    // An error here is reported later, when the engine is started.
     let given = gifts::variables(settings, secrets.as_ref()).unwrap_or_default();
     masks.hide(given.iter().map(|(_, value)| value));
     Ears { masks, hear: diagnose::hear }
 }
 
-/// What an earlier life left: the registry as it was last seen, and whether this node was taken out.
+/// Restores the observed state that a previous run cached: the registry, the cluster secrets and the removal marker.
 fn seen_before(settings: &Settings, kept: &Kept) -> Seen {
     Seen {
         registry: kept.registry().map(|read| Arc::new(LastRead::new(settings, (*read).clone(), None))),
@@ -298,8 +300,8 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
     })
 }
 
-/// Asks `executable` for its version. One that has just been put in place may be open for writing still, in a
-/// process that is only being started: then it is busy for a moment.
+/// Runs `executable --version`. Retries while the file is busy, because a process that is just being spawned may
+/// briefly hold a newly installed file open for writing.
 async fn version(executable: &Path) -> std::io::Result<std::process::Output> {
     loop {
         let asked = tokio::process::Command::new(executable)

@@ -1,4 +1,4 @@
-//! `forest-agent status`: the local /health, for a person.
+//! `forest-agent status`: shows the local `/health` report in human-readable form.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -20,9 +20,9 @@ use crate::health::client::{self, Identity, NoAnswer};
 use crate::settings::Settings;
 use crate::steps;
 
-/// Between two questions while waiting.
+/// Interval between polls while waiting.
 const PAUSE: Duration = Duration::from_millis(500);
-/// So long an agent that lives may be silent: it executes a newer one, or its machine is busy.
+/// Maximum wait for a running agent to respond. It may be executing a newer binary, or its machine may be busy.
 const SILENCE: Duration = Duration::from_secs(15);
 
 pub(super) fn run(
@@ -40,8 +40,8 @@ pub(super) fn run(
     Ok(if report.status == Status::Fail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// The first report that says pass, or what there is once nothing has got better for so long: a slow machine that gets on is
-/// waited for.
+/// Returns the first passing report, or the latest result once there has been no improvement for `wait`. A slow node is
+/// waited for as long as it makes progress.
 async fn answer(settings: &Settings, wait: Duration) -> Result<HealthReport, Failure> {
     let mut patience = Patience { since: Instant::now(), best: 0 };
     loop {
@@ -54,14 +54,14 @@ async fn answer(settings: &Settings, wait: Duration) -> Result<HealthReport, Fai
     }
 }
 
-/// How many checks have passed at best, and since when.
+/// Progress tracker: the highest number of passing checks so far, and when it was reached.
 struct Patience {
     since: Instant,
     best: usize,
 }
 
 impl Patience {
-    /// Has nothing got better for as long as `wait`, where so many checks pass now?
+    /// Records the current number of passing checks, and returns whether there has been no improvement for `wait`.
     fn is_over(&mut self, passing: usize, wait: Duration, now: Instant) -> bool {
         if passing > self.best {
             *self = Self { since: now, best: passing };
@@ -70,12 +70,13 @@ impl Patience {
     }
 }
 
-/// How many checks pass.
+/// Returns the number of passing checks.
 fn passing(report: &HealthReport) -> usize {
     report.checks.iter().iter().filter(|(_, check)| check.status == Status::Pass).count()
 }
 
-/// The report of the agent that runs with these settings, which is waited for while it lives.
+/// Returns the health report of the agent that runs with these settings. Retries for a while if the agent holds its
+/// lock but does not respond.
 pub(super) async fn ask(settings: &Settings) -> Result<HealthReport, Failure> {
     let (begun, lock) = (Instant::now(), settings.state_dir.join("agent.lock"));
     loop {
@@ -92,7 +93,7 @@ pub(super) async fn ask(settings: &Settings) -> Result<HealthReport, Failure> {
     }
 }
 
-/// The same, asked once.
+/// Returns the local agent's health report without retrying. Fails if a different agent instance responds.
 pub(super) async fn look(settings: &Settings) -> Result<HealthReport, Failure> {
     let address = client::local(settings.listen.health);
     let silent = |err: NoAnswer| {
@@ -115,7 +116,8 @@ fn another(address: SocketAddr, found: &Identity) -> Failure {
     Failure::new("other_agent", error)
 }
 
-/// The report as a person reads it: a headline, the checks, and the engine's last lines where something is wrong.
+/// Formats the report as a headline and a table of checks, followed by the engine's log tail if the node is not
+/// healthy.
 fn render(report: &HealthReport, colour: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_width(terminal_width());
@@ -241,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_gets_on_is_waited_for_and_one_that_does_not_is_not() {
+    fn wait_continues_while_checks_improve_and_times_out_otherwise() {
         let (begun, minute) = (Instant::now(), Duration::from_secs(60));
         let mut patience = Patience { since: begun, best: 0 };
         let mut is_over =

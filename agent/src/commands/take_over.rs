@@ -1,5 +1,5 @@
-//! `forest-agent take-over`: carries the streams of a standalone store into the forest. Killed and run again, it goes
-//! on where it was.
+//! `forest-agent take-over`: imports the streams of a standalone store into the forest. If it is killed, running it
+//! again resumes the import.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,9 +35,9 @@ mod report;
 
 const ASK: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(500);
-/// A forest is founded, or joined, within so long.
+/// Maximum wait for the node to bootstrap or join its forest.
 const CLUSTER: Duration = Duration::from_secs(300);
-/// What was restored in part may come to be whole by itself; consumers follow their stream.
+/// Maximum wait for a partly restored stream to complete, and for consumers to appear after their stream.
 const SETTLES: Duration = Duration::from_secs(30);
 
 pub(super) fn run(settings: &Settings, common: &Common, leave_behind: &[String]) -> CommandResult {
@@ -64,7 +64,7 @@ pub(super) fn run(settings: &Settings, common: &Common, leave_behind: &[String])
     Ok(ExitCode::SUCCESS)
 }
 
-/// One at a time.
+/// Takes the lock that allows only one import at a time.
 fn lock(settings: &Settings) -> Result<InstanceLock, Failure> {
     InstanceLock::acquire(&settings.state_dir.join("take-over.lock")).map_err(|err| match err {
         InstanceError::Held { .. } => {
@@ -74,7 +74,7 @@ fn lock(settings: &Settings) -> Result<InstanceLock, Failure> {
     })
 }
 
-/// The server that runs meanwhile is to end with this command, where that can be.
+/// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with this command.
 async fn interrupted() -> Failure {
     let wait = async {
         let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -91,9 +91,9 @@ async fn interrupted() -> Failure {
 struct TakeOver<'a> {
     settings: &'a Settings,
     file: JournalFile,
-    /// What a person wants to be left behind.
+    /// Streams that the operator excluded from the import.
     behind: BTreeSet<String>,
-    /// So often a stream was taken away again.
+    /// Number of restores that have been undone for a retry.
     undone: Cell<u32>,
 }
 
@@ -102,7 +102,7 @@ impl TakeOver<'_> {
         self.settings.engine.data_dir.join(SNAPSHOTS)
     }
 
-    /// Until it is done; `None`: there is nothing to take over.
+    /// Runs the import to completion. Returns `None` if there is nothing to import.
     async fn run(&self) -> Result<Option<Journal>, Failure> {
         let mut journal = self.file.read()?;
         let streams = journal.iter().flat_map(|journal| &journal.streams);
@@ -145,7 +145,8 @@ impl TakeOver<'_> {
                     self.settle(api, journal, found, &name).await?;
                 }
                 (Next::Accept(name), Some(journal), Some((_, found))) if is_ahead(journal, found, &name) => {
-                    // Whoever writes to it may have done with its consumers what they like.
+                    // Skip verifying the consumers, because clients that already write to the stream may have changed
+                    // them.
                     self.progress(journal, &name, Progress::Restored)?;
                 }
                 (Next::Accept(name), Some(journal), Some((_, found)))
@@ -163,7 +164,7 @@ impl TakeOver<'_> {
                     }
                 }
                 (Next::Finish, Some(journal), _) => {
-                    // Servers write their files out when they like.
+                    // Servers do not sync their files immediately.
                     self.sync()?;
                     journal.ended = Some(Timestamp::now());
                     journal.stage = Stage::Done;
@@ -174,7 +175,7 @@ impl TakeOver<'_> {
         }
     }
 
-    /// Takes streams out of what is carried over, where a person wants that of a take-over under way.
+    /// Removes the excluded streams from an import that is already restoring.
     fn leave_behind(&self, journal: Option<&mut Journal>) -> Result<(), Failure> {
         let Some(journal) = journal.filter(|journal| journal.stage == Stage::Restoring) else {
             return Ok(());
@@ -190,7 +191,7 @@ impl TakeOver<'_> {
         Ok(self.file.write(journal)?)
     }
 
-    /// What lies in the way of going on, for a person to decide.
+    /// Builds the error for a conflict that the operator must resolve.
     fn stands_in_the_way(&self, due: &Next, journal: Option<&Journal>) -> Failure {
         let store = self.settings.engine.data_dir.join("jetstream");
         let store = store.display();
@@ -236,7 +237,7 @@ impl TakeOver<'_> {
         })
     }
 
-    /// The snapshots are of no use any more.
+    /// Deletes the snapshots.
     fn clear(&self) {
         let dir = self.snapshots();
         if let Err(err) = fs::remove_dir_all(&dir)
@@ -246,7 +247,7 @@ impl TakeOver<'_> {
         }
     }
 
-    /// Waits until the node is part of its forest, and asks it for its streams.
+    /// Waits until the node has joined its forest, then queries the state of the imported streams.
     async fn forest(&self, journal: &Journal) -> Result<(Api, BTreeMap<String, Found>), Failure> {
         let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
         let (until, mut said) = (Instant::now() + CLUSTER, String::new());
@@ -273,7 +274,7 @@ impl TakeOver<'_> {
         let jetstream = &health.checks[CheckName::NatsJetstream];
         let mine = jetstream.reason.is_none() || jetstream.is(Reason::TakingOver);
         if health.engine.pid.is_none() || !mine {
-            // A remedy follows, which is for one who does not wait.
+            // Drop the remedy after the semicolon, which does not apply while this command is waiting.
             return Err(jetstream.output.split(';').next().unwrap_or_default().to_owned());
         }
         let api = Api::connect(self.settings.listen.client, ASK).await.map_err(|err| err.to_string())?;
@@ -285,7 +286,7 @@ impl TakeOver<'_> {
         Ok((api, found))
     }
 
-    /// As it is then.
+    /// Restores and verifies one stream, and returns its resulting state.
     async fn restore(
         &self,
         api: &Api,
@@ -308,7 +309,8 @@ impl TakeOver<'_> {
         Ok(self.file.write(journal)?)
     }
 
-    /// A restore of before was cut short: it may come to be whole yet; else it goes, to be begun again.
+    /// Handles an interrupted restore. Waits for it to complete by itself, and otherwise deletes the stream so that it
+    /// is restored again.
     async fn settle(
         &self,
         api: &Api,
@@ -340,12 +342,12 @@ fn unanswered(err: &Unanswered) -> Failure {
     Fault::new(Reason::TakeOverFailed, chain(err)).into()
 }
 
-/// Has nobody made a durable consumer of it?
+/// Returns whether the stream exists and has no durable consumers.
 fn is_unread(found: &BTreeMap<String, Found>, name: &str) -> bool {
     matches!(found.get(name), Some(Found::There { consumers, .. }) if consumers.is_empty())
 }
 
-/// Was something written to a restored stream since?
+/// Returns whether messages were written to the stream after it was restored.
 fn is_ahead(journal: &Journal, found: &BTreeMap<String, Found>, name: &str) -> bool {
     let noted = journal.streams.iter().find(|stream| stream.name == name);
     match (noted, found.get(name)) {
@@ -354,7 +356,8 @@ fn is_ahead(journal: &Journal, found: &BTreeMap<String, Found>, name: &str) -> b
     }
 }
 
-/// Is what was restored what was noted? What is too old for the stream's limit may have gone meanwhile.
+/// Checks that the restored stream matches the journal. A stream with `max_age` may have fewer messages, because some
+/// may have expired.
 fn compare(stream: &Carried, restored: &Extent) -> Result<(), Fault> {
     let noted = &stream.extent;
     let ages = stream.config.get("max_age").and_then(serde_json::Value::as_u64).is_some_and(|age| age > 0);

@@ -1,5 +1,5 @@
-//! `forest-agent uninstall`: takes back what `install` and the agent have done to this machine. What the node stored is
-//! kept, and `install` goes on with it, unless a person has it deleted too. Cut short, it is run again.
+//! `forest-agent uninstall`: reverts the changes that `install` and the agent made to this machine. The node's data is
+//! kept for a later `install` unless `--data` is given. If the command is interrupted, it can be run again.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -23,8 +23,9 @@ use crate::settings::Settings;
 use crate::share::ShareStep;
 use crate::steps::take_out_firewall;
 
-/// What the agent has in state_dir, runtime_dir and data_dir, each name up to its first dot, or beginning so where it ends
-/// with a dash. Nothing else is deleted, whatever directories agent.yaml names.
+/// Names of the agent's files in `state_dir`. The next two lists cover `runtime_dir` and `data_dir`. An entry matches a
+/// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the
+/// directories that `agent.yaml` names.
 const STATE: &[&str] = &[
     "agent",
     "certificate",
@@ -63,13 +64,13 @@ const RUNTIME: &[&str] = &[
     "witness-credentials",
 ];
 const DATA: &[&str] = &["forest-store", "jetstream", "take-over"];
-/// Directories of a forest's own, which go once they are empty.
+/// Directories that belong to the forest and are removed once they are empty.
 const OWN: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 
-/// What came of it, in words for a person.
+/// Human-readable record of what was removed, what was kept and what failed.
 #[derive(Debug, Default)]
 struct Told {
-    /// Which stays, wherever it lies.
+    /// Path of the configuration file, which is never deleted.
     config: PathBuf,
     removed: Vec<String>,
     left: Vec<String>,
@@ -112,10 +113,10 @@ pub(super) fn run(
     told.conclude(common, data)
 }
 
-/// Ends the agent, and with it the engine, and takes its units out.
+/// Stops the agent, and with it the engine, and removes the units.
 fn units(told: &mut Told) -> anyhow::Result<()> {
     let mut found = unit::NAMES.map(|name| (name, Path::new(UNITS).join(name)));
-    // The agent first: it asks the others.
+    // Stop the agent first, because it uses the other units.
     found.reverse();
     let found: Vec<_> = found.into_iter().filter(|(_, path)| path.exists()).collect();
     let runs = Path::new(SYSTEMD_RUNS).is_dir();
@@ -132,10 +133,10 @@ fn units(told: &mut Told) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sees that no agent runs here, and ends what one that was killed has left running.
+/// Checks that no agent is running, and stops any children that a killed agent left running.
 async fn end(settings: &Settings, environment: &Environment) -> Result<(), Failure> {
     let lock = settings.state_dir.join("agent.lock");
-    // Where it is missing no agent has run.
+    // Without the lock file, no agent has ever run here.
     if !lock.exists() {
         return Ok(());
     }
@@ -151,7 +152,7 @@ async fn end(settings: &Settings, environment: &Environment) -> Result<(), Failu
     Ok(())
 }
 
-/// Those that the agent has fetched.
+/// Deletes the binaries that the agent downloaded.
 fn programs(settings: &Settings, told: &mut Told) {
     let engine = &settings.engine;
     let witness = settings.witness.program();
@@ -172,7 +173,7 @@ impl Told {
         }
     }
 
-    /// A file, or a directory with all that is in it.
+    /// Deletes a file, or a directory recursively.
     fn delete(&mut self, path: &Path) {
         let done = match fs::symlink_metadata(path) {
             Ok(found) if found.is_dir() => fs::remove_dir_all(path),
@@ -184,16 +185,16 @@ impl Told {
             Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return,
             Err(err) => return self.failed.push(format!("cannot delete {}: {err}", path.display())),
         }
-        // What is not empty stays.
+        // Also remove the forest's own parent directories if they are empty.
         let own = |dir: &&Path| OWN.iter().any(|own| dir.starts_with(own));
         for dir in path.ancestors().skip(1).take_while(own) {
             let _ = fs::remove_dir(dir);
         }
     }
 
-    /// Deletes what of `dir` is the agent's, and `dir` where nothing else is in it.
+    /// Deletes the agent's files in `dir`, and then `dir` itself if it is empty.
     fn clear(&mut self, dir: &Path, ours: &[&str]) {
-        // One that is being written begins with a dot.
+        // A temporary file from an atomic write starts with a dot.
         let is_ours = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let name = name.trim_start_matches('.').split('.').next().unwrap_or_default();

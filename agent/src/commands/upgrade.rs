@@ -1,5 +1,5 @@
-//! `forest-agent upgrade`: newer programs are fetched, tried, put in place of those that run, and gone over to: the agent
-//! executes its successor, the engine lets its clients go and is started again. Run again, it finds what is done.
+//! `forest-agent upgrade`: downloads, tests and installs new binaries, then switches to them. The agent execs its
+//! successor, and the engine drains its clients and restarts. Running the command again skips what is already done.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -35,9 +35,9 @@ use crate::settings::{Download, Settings};
 use crate::state::format;
 
 const PAUSE: Duration = Duration::from_millis(250);
-/// A program that is asked for its version.
+/// Timeout for a binary to print its version, and for a new agent to find its engine.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How long a newer agent may take to come: the one before it waits for a minute until it says its version.
+/// Timeout for the new agent to come up. It includes the minute that the old agent allows for the version check.
 const AGENT: Duration = Duration::from_secs(90);
 
 pub(super) fn run(
@@ -68,7 +68,8 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// One at a time. One that a laptop of before began, which is gone, comes to its end by itself.
+/// Takes the lock that serializes upgrades and remounts. Waits for it, because an upgrade started by a CLI that has
+/// since disconnected still runs to completion.
 pub(super) async fn lock(settings: &Settings, limit: Duration) -> Result<InstanceLock, Failure> {
     let until = Instant::now() + limit;
     loop {
@@ -132,7 +133,8 @@ impl Upgrade<'_> {
         }
     }
 
-    /// What the agent tells once it has found its engine: one that has just begun does not know it yet.
+    /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not
+    /// found it yet.
     async fn found(&self) -> Result<HealthReport, Failure> {
         let begun = Instant::now();
         loop {
@@ -146,7 +148,8 @@ impl Upgrade<'_> {
         }
     }
 
-    /// May the engine that is to come serve the store? Fetched aside and asked, before anything is changed.
+    /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
+    /// before anything is replaced.
     async fn compare(&self, engine: &Download, newer: &Newer) -> Result<(), Failure> {
         let Newer { downgrade, dry_run, .. } = *newer;
         let binary = &self.settings.engine.binary;
@@ -170,31 +173,31 @@ impl Upgrade<'_> {
         };
         let compared = spawn_blocking(compare).await;
         if !there {
-            // What cannot be removed is overwritten by the next.
+            // The next upgrade overwrites a file that cannot be removed.
             let _ = fs::remove_file(&path);
         }
         Ok(compared.map_err(|err| refused(&err.to_string()))??)
     }
 
-    /// This program's file.
+    /// Returns the canonical path of this executable.
     fn target(&self) -> Result<PathBuf, Failure> {
         let target = self.executable.ok_or_else(|| refused("the path of this executable is not known"))?;
         target.canonicalize().map_err(|err| unwritable("find", target, &err))
     }
 
-    /// The file that the agent executes; the kernel marks one that was replaced since.
+    /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
     fn runs(&self) -> Result<PathBuf, Failure> {
         let pid = daemon(self.settings)?.as_raw_nonzero();
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
-    /// Puts a newer agent where this one stands, once it has been tried; the older one is kept beside it, where the
-    /// path in the result says. `None`: it is there already.
+    /// Tests a new agent binary and installs it in place of this one. The old binary is kept next to it, at the path in
+    /// the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
     async fn replace_agent(&self, download: &Download) -> Result<Option<Replaced>, Failure> {
         let target = self.target()?;
         let old = beside(&target, "before");
         if is_that(&target, download).await? {
-            // Put there by an upgrade that was cut short, perhaps.
+            // An interrupted upgrade may have installed it.
             let cut_short = self.runs()? != target && old.exists();
             return Ok(cut_short.then_some(Replaced { target, old }));
         }
@@ -239,7 +242,7 @@ impl Upgrade<'_> {
         Ok(new)
     }
 
-    /// Points `engine.download` of agent.yaml at another file.
+    /// Sets `engine.download` in `agent.yaml` to `download`.
     fn point_at(&self, download: &Download) -> Result<(), Failure> {
         let Some(text) = self.config_with(download)? else { return Ok(()) };
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
@@ -268,15 +271,15 @@ impl Upgrade<'_> {
             .replace(&known.sha256.to_string(), &download.sha256.to_string());
         let mut wanted = self.settings.clone();
         wanted.engine.download = Some(download.clone());
-        // Nothing else may be changed by it.
+        // The text replacement must not change any other setting.
         if Settings::parse(&next, path).ok().as_ref() != Some(&wanted) {
             return Err(by_hand());
         }
         Ok(Some(next))
     }
 
-    /// The agent reads its settings anew, and executes what stands at its path now. One that does not come is given
-    /// its older file back.
+    /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
+    /// does not come up.
     async fn come_anew(&self, replaced: Option<&Replaced>) -> Result<(), Failure> {
         explain("the agent goes on as the newer one");
         if come_again(self.settings).await? {
@@ -292,7 +295,8 @@ impl Upgrade<'_> {
         Err(refused(&format!("it does not go on as the newer one{kept}; its log says why")))
     }
 
-    /// Once the agent has put the engine in place, it is restarted, unless it runs from that file already.
+    /// Waits until the daemon has installed the new engine binary, then restarts the engine unless it already runs that
+    /// binary.
     async fn go_over_to(&self, engine: &Download, newer: &Newer) -> Result<HealthReport, Failure> {
         let limit = newer.wait;
         let binary = &self.settings.engine.binary;
@@ -310,7 +314,7 @@ impl Upgrade<'_> {
         let report = status::ask(self.settings).await?;
         let running = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
         let runs = running.is_some() && running == binary.canonicalize().ok();
-        // A node that stands by for NimsForest has no use for it before its turn comes.
+        // A standby node does not run the NimsForest binary until it becomes active.
         if runs || report.role == Role::Standby {
             return restart::until_well(self.settings, &report, until, || true).await;
         }
@@ -318,7 +322,7 @@ impl Upgrade<'_> {
     }
 }
 
-/// The daemon's process.
+/// Returns the pid of the daemon.
 fn daemon(settings: &Settings) -> Result<Pid, Failure> {
     let lock = settings.state_dir.join("agent.lock");
     let pid = match InstanceLock::acquire(&lock) {
@@ -329,10 +333,10 @@ fn daemon(settings: &Settings) -> Result<Pid, Failure> {
     pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent runs here").into())
 }
 
-/// The agent reads its settings anew.
+/// Makes the daemon re-exec itself and reload its settings.
 ///
 /// # Errors
-/// It does not come again, or there is none.
+/// Fails if no daemon is running or it does not come back in time.
 pub(super) async fn reload(settings: &Settings) -> Result<(), Failure> {
     match come_again(settings).await? {
         true => Ok(()),
@@ -342,9 +346,9 @@ pub(super) async fn reload(settings: &Settings) -> Result<(), Failure> {
     }
 }
 
-/// Has the agent execute itself anew; does it come in time?
+/// Sends SIGHUP to make the daemon re-exec itself, and returns whether it came back in time.
 async fn come_again(settings: &Settings) -> Result<bool, Failure> {
-    // Events tell whole seconds.
+    // Event timestamps have a resolution of one second.
     let (asked, since) = (Instant::now(), Timestamp::now() - SignedDuration::from_secs(1));
     kill_process(daemon(settings)?, Signal::HUP)
         .map_err(|err| refused(&format!("cannot signal it: {err}")))?;
@@ -361,14 +365,14 @@ async fn come_again(settings: &Settings) -> Result<bool, Failure> {
     Ok(false)
 }
 
-/// Has the agent said since then that it goes on as it was?
+/// Returns whether the daemon has reported a refused reload at or after `since`.
 async fn has_refused(settings: &Settings, since: Timestamp) -> bool {
     let events = client::events(client::local(settings.listen.health)).await.unwrap_or_default();
     let is_new = |event: &EventRecord| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
     events.iter().any(|event| event.message.starts_with(NO_RELOAD) && is_new(event))
 }
 
-/// A file in whose place a newer one stands, and where the older one is.
+/// The path of a replaced binary and the path of its backup.
 struct Replaced {
     target: PathBuf,
     old: PathBuf,
@@ -381,7 +385,7 @@ fn beside(path: &Path, end: &str) -> PathBuf {
     name.into()
 }
 
-/// Is this the file that is wanted?
+/// Returns whether `path` is a binary with the digest of `download`.
 async fn is_that(path: &Path, download: &Download) -> Result<bool, Failure> {
     let (path, sha256) = (path.to_owned(), download.sha256);
     let looked = spawn_blocking(move || Inspector::default().look(&path, Some(sha256)) == State::Present);
@@ -401,12 +405,12 @@ async fn fetch(download: &Download, target: &Path) -> Result<(), Failure> {
         let mut file = open_named(&source).map_err(|err| opened(err.to_string()))?;
         copy(&mut file, &wanted, &target, bounds)
     });
-    // A share that hangs is given up; its thread ends with this process.
+    // Give up on a hung share. The blocked thread exits with this process.
     let copied = timeout(total, copied).await.map_err(|_| failed("it takes too long".to_owned()))?;
     Ok(copied.map_err(|err| failed(err.to_string()))??)
 }
 
-/// Does it run here at all, and is it an agent?
+/// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
 async fn try_out(path: &Path) -> Result<(), Failure> {
     let asked = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
     let why = match timeout(ANSWER, asked).await {

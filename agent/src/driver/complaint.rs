@@ -1,5 +1,5 @@
-//! What a running engine complains of, for as long as it is news: a store that was full for a moment serves again,
-//! and the line that said so stays among the last ones. Pure.
+//! Tracks store errors in the running engine's log and expires them. A store that was briefly full works again, but the
+//! error stays in the log tail. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use crate::engine::diagnose::trouble;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
-/// How long a line counts after it was first seen. Its own stamp is not asked: it is in a time zone that the line
-/// does not tell.
+/// Time for which an error line stays relevant after it was first seen. The line's own timestamp is not used, because
+/// it has no time zone.
 const NEWS: Duration = Duration::from_secs(300);
 
-/// The latest complaint.
+/// The most recent error in the engine's log, and whether the store's file system is full.
 #[derive(Debug, Default)]
 pub(super) struct Complaints {
     latest: Option<Complaint>,
@@ -28,7 +28,7 @@ struct Complaint {
 }
 
 impl Complaints {
-    /// Takes in the engine's last lines; the same line again is the same complaint.
+    /// Updates the latest error from the engine's log tail. A line that was already seen keeps its original time.
     pub(super) fn heed(&mut self, kind: EngineKind, tail: &[String], now: Instant) {
         self.latest = trouble(kind, tail).map(|(fault, line)| match self.latest.take() {
             Some(known) if known.line == line => known,
@@ -36,12 +36,12 @@ impl Complaints {
         });
     }
 
-    /// Takes in whether the store's file system is all but full.
+    /// Records whether the store's file system is nearly full.
     pub(super) fn store_is_full(&mut self, full: bool) {
         self.full = full;
     }
 
-    /// What is to be said of it now.
+    /// Returns the error to report at `now`. A store error does not expire while the file system is full.
     pub(super) fn fault(&self, now: Instant) -> Option<&Fault> {
         let Complaint { seen, fault, .. } = self.latest.as_ref()?;
         let lasts = self.full && fault.reason == Reason::EngineStore;
@@ -49,10 +49,10 @@ impl Complaints {
     }
 }
 
-/// The latest of these lines that says that a store failed.
+/// Returns the line in `tail` that reports a store failure, unless that line is about a read error.
 pub(super) fn store_line(kind: EngineKind, tail: &[String]) -> Option<&str> {
     let of_a_write = |fault: &Fault, line: &str| {
-        // A block that cannot be read is no better after a restart.
+        // A restart does not fix an unreadable block.
         fault.reason == Reason::EngineStore && !line.contains("Error reading") && !line.contains(": read ")
     };
     trouble(kind, tail).filter(|(fault, line)| of_a_write(fault, line)).map(|(_, line)| line)
@@ -63,20 +63,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_complaint_ends_with_its_cause() {
+    fn log_error_expires_unless_the_store_is_still_full() {
         let start = Instant::now();
         let tail = vec!["[7] 2026/11/22 20:00:00.000000 [ERR] write: no space left on device".to_owned()];
         let mut complaints = Complaints::default();
         complaints.heed(EngineKind::NatsServer, &tail, start);
         assert_eq!(store_line(EngineKind::NatsServer, &tail), Some(tail[0].as_str()));
         assert_eq!(complaints.fault(start).unwrap().reason, Reason::EngineStore);
-        // The same line later is no news, and a full store goes on being one.
+        // Seeing the same line again does not renew the error, but a full store keeps it active.
         complaints.heed(EngineKind::NatsServer, &tail, start + NEWS);
         assert_eq!(complaints.fault(start + NEWS), None);
         complaints.store_is_full(true);
         assert!(complaints.fault(start + NEWS).is_some());
         complaints.store_is_full(false);
-        // Another line is.
+        // A different line is a new error.
         let again = vec![tail[0].replace("20:00", "20:30")];
         complaints.heed(EngineKind::NatsServer, &again, start + NEWS);
         assert!(complaints.fault(start + NEWS).is_some());

@@ -1,5 +1,5 @@
-//! Why the engine does not run or is not well, and whether the reason is still there. Looks into /proc and at the
-//! disk, so it is run off the async threads; changes nothing.
+//! Diagnoses why the engine is not running or is unhealthy, and whether the cause persists. These functions change
+//! nothing, but they read `/proc` and the disk and must run off the async threads.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use crate::engine::ports;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
-/// Why the engine does not run, by the way it ended and its last words; `None` where it never did.
+/// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
+/// is waiting to start after an exit or a failed spawn.
 pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> {
     let waits = matches!(status.phase, ChildPhase::Backoff { .. } | ChildPhase::Starting);
     if !waits || (status.last_exit.is_none() && status.spawn_error.is_none()) {
@@ -47,15 +48,15 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
     Some(fault)
 }
 
-/// The port that kept the engine from starting is free by now.
+/// Returns whether the port that prevented the engine from starting is now free.
 pub(super) fn port_is_free(tail: &[String]) -> bool {
     taken_port(tail).is_some_and(|taken| ports::holder(taken.ip, taken.port).is_none())
 }
 
-/// Less than this free, and JetStream will be at its end with the next writes.
+/// Free bytes below which JetStream's next writes are likely to fail.
 const NEARLY_FULL: u64 = 32 << 20;
 
-/// How much room has the file system of `dir`?
+/// Classifies the free space on the file system of `dir`.
 pub(super) fn room(dir: &Path) -> Room {
     match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
         Ok(free) if free < NEARLY_FULL => Room::Full,
@@ -64,7 +65,8 @@ pub(super) fn room(dir: &Path) -> Room {
     }
 }
 
-/// Has the file system of `dir` no room at all? One that does not tell its size says 0 of everything.
+/// Returns whether the file system of `dir` has no free blocks. A file system that does not report its size returns 0
+/// for every count and is not considered full.
 pub(super) fn is_used_up(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
 }

@@ -1,4 +1,4 @@
-//! How the seven checks stand, from what the driver knows. Pure: no clock, no file, no network.
+//! Computes the seven health checks from the reconciler's state. This module reads no clock and does no I/O.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,33 +19,34 @@ use crate::steps::StepName;
 
 mod application;
 
-/// A server that has just been started finds its leader within so long, or there is none.
+/// Time that a newly started server gets to find a meta leader before quorum may be reported as lost.
 const START: Duration = Duration::from_secs(30);
 
-/// Everything that the checks are made of.
+/// Inputs of the health checks.
 #[derive(Debug, Clone, Copy)]
 pub struct Sources<'a> {
-    /// The settings.
+    /// The agent's configuration.
     pub settings: &'a Settings,
-    /// How the steps stand.
+    /// State of each step.
     pub machine: &'a Machine,
-    /// What was learned.
+    /// Observed state of the node and the forest.
     pub seen: &'a Seen,
-    /// The engine's process.
+    /// Status of the engine process.
     pub engine: &'a ChildStatus,
-    /// The witness's process.
+    /// Status of the witness process.
     pub witness: &'a ChildStatus,
-    /// Why the engine is not well, by its last words; made outside, because it may look at who holds a port.
+    /// Cause of the engine's last exit. The caller computes it, because that may involve looking up the owner of a
+    /// port.
     pub diagnosis: Option<&'a Fault>,
-    /// What the running engine complains of.
+    /// Current error from the running engine's log.
     pub complaint: Option<&'a Fault>,
-    /// What the prober saw last: of the engine, only of the one that runs now.
+    /// Latest probe result. Its engine data always refers to the running process.
     pub observation: Option<&'a Observation>,
-    /// Now.
+    /// The current time.
     pub now: Instant,
 }
 
-/// All checks.
+/// Computes all health checks.
 #[must_use]
 pub fn findings(sources: &Sources<'_>) -> Findings {
     Findings::new(|name| match name {
@@ -96,7 +97,7 @@ fn engine_process(sources: &Sources<'_>) -> Finding {
     }
 }
 
-/// What is wrong with the engine's process, the nearest cause first.
+/// Returns the fault of the engine process, preferring the most direct cause.
 fn ill_process(sources: &Sources<'_>) -> Option<Fault> {
     let status = sources.engine;
     if status.ignores_term && matches!(status.phase, ChildPhase::Stopping { .. }) {
@@ -108,7 +109,7 @@ fn ill_process(sources: &Sources<'_>) -> Option<Fault> {
             let message = "the engine writes more into its log than anybody can read; the oldest is dropped";
             return Some(Fault::new(Reason::EngineLogFlood, message));
         }
-        // The engine goes on; what it was started from may not stand any more.
+        // The engine keeps running, but the steps that it depends on may have failed since it started.
         let steps =
             [StepName::Address, StepName::NodeInfo, StepName::DataDir, StepName::Binaries, StepName::Engine];
         let of_steps = || steps.into_iter().find_map(|step| failed(sources, step));
@@ -135,14 +136,14 @@ fn ill_process(sources: &Sources<'_>) -> Option<Fault> {
         .or_else(|| of_step(StepName::Address))
 }
 
-/// An engine that lives and is of no use; what keeps it from being replaced is the nearer cause.
+/// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
 fn ailing(sources: &Sources<'_>) -> Option<Fault> {
     let ailing = sources.seen.ailing?;
     let held = failed(sources, StepName::Engine).filter(|fault| fault.reason == Reason::EngineHung);
     Some(held.unwrap_or_else(|| ailing.fault(sources.settings.hung_after)))
 }
 
-/// The fault of a step that was looked at and does not stand.
+/// Returns the fault of a step that is drifted or pending.
 fn fault_of(sources: &Sources<'_>, step: StepName) -> Option<Fault> {
     match &sources.machine.record(step)?.standing {
         Standing::Differs(fault) | Standing::Due(fault) => Some(fault.clone()),
@@ -150,13 +151,13 @@ fn fault_of(sources: &Sources<'_>, step: StepName) -> Option<Fault> {
     }
 }
 
-/// Is the agent just about to put this right?
+/// Returns whether `fault` belongs to a pending step, which the agent is about to fix.
 fn is_due(sources: &Sources<'_>, fault: &Fault) -> bool {
     let standings = StepName::ALL.into_iter().filter_map(|step| sources.machine.record(step));
     standings.into_iter().any(|record| matches!(&record.standing, Standing::Due(due) if due == fault))
 }
 
-/// The same where the agent is not just about to put it right.
+/// Returns the fault of a step that the agent cannot fix right now. Pending steps are excluded.
 fn failed(sources: &Sources<'_>, step: StepName) -> Option<Fault> {
     match &sources.machine.record(step)?.standing {
         Standing::Differs(fault) => Some(fault.clone()),
@@ -164,7 +165,7 @@ fn failed(sources: &Sources<'_>, step: StepName) -> Option<Fault> {
     }
 }
 
-/// The server, and whether clients find it where they come.
+/// Checks the server, and whether clients can reach it on the ports that they use.
 fn nats_server(sources: &Sources<'_>) -> Finding {
     let found = nats(sources, nats_check);
     let found = application::elsewhere(sources, &found).unwrap_or(found);
@@ -178,14 +179,14 @@ fn nats_server(sources: &Sources<'_>) -> Finding {
     }
 }
 
-/// A server that is well while clients from outside do not get in.
+/// Returns a warning if the server is healthy but external clients cannot connect.
 fn closed_to_outside(sources: &Sources<'_>, found: &Finding) -> Option<Finding> {
     let fault = fault_of(sources, StepName::Front).filter(|_| found.status == Status::Pass)?;
     let finding = Finding::of(Status::Warn, &fault, found.observed, found.at.unwrap_or(sources.now));
     Some(if is_due(sources, &fault) { finding.under_way() } else { finding })
 }
 
-/// JetStream, and what else the cluster says of itself.
+/// Checks JetStream and the state of the meta group.
 fn jetstream(sources: &Sources<'_>) -> Finding {
     if sources.engine.pid().is_some() && sources.observation.is_some_and(|seen| seen.engine.is_none()) {
         let fault = Fault::new(Reason::EngineStarting, "the engine has started and was not asked yet");
@@ -193,7 +194,7 @@ fn jetstream(sources: &Sources<'_>) -> Finding {
     }
     let found = nats(sources, jetstream_check).at_most_warn_unless_starting();
     let fault = match found.reason {
-        // Without a leader, what keeps the witness from running is the nearer cause.
+        // Without a leader, a fault that keeps the witness from running is the more direct cause.
         Some(Reason::JetstreamNoLeader) => witness_ill(sources)
             .filter(|fault| fault.reason != Reason::WitnessDown)
             .or_else(|| quorum_lost(sources)),
@@ -205,7 +206,7 @@ fn jetstream(sources: &Sources<'_>) -> Finding {
             .or_else(|| witness_ill(sources)),
         Some(_) => None,
     };
-    // An old follower may count members that are no more; the leader knows.
+    // Use the leader's member count, because a stale follower may still count removed members.
     let group = sources.seen.view.group.as_ref().filter(|_| found.status != Status::Fail);
     let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
     let observed = members.map_or(found.observed, Observed::Count);
@@ -220,12 +221,12 @@ fn jetstream(sources: &Sources<'_>) -> Finding {
     }
 }
 
-/// Somebody leaves, and this node has a part in it.
+/// Returns the fault of the leave step, which is set while this node is involved in a node's departure.
 fn leaving(sources: &Sources<'_>) -> Option<Fault> {
     fault_of(sources, StepName::Leave)
 }
 
-/// Without a leader: are too few members reachable for one?
+/// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
 fn quorum_lost(sources: &Sources<'_>) -> Option<Fault> {
     let (view, observation) = (&sources.seen.view, sources.observation?);
     let begun = sources.seen.leaderless.map(|(_, since)| sources.now.saturating_duration_since(since));
@@ -248,8 +249,8 @@ fn quorum_lost(sources: &Sources<'_>) -> Option<Fault> {
     })
 }
 
-/// A server that answers as if all were well while the group goes on without it. A leader lets nobody back in within five
-/// minutes of taking him out.
+/// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
+/// server within five minutes of its peer-remove.
 fn outsider(sources: &Sources<'_>) -> Option<Fault> {
     let (group, me) = (sources.seen.view.group.as_ref()?, sources.settings.node.as_str());
     let is_counted = group.members.iter().any(|member| member.name == me);
@@ -259,7 +260,7 @@ fn outsider(sources: &Sources<'_>) -> Option<Fault> {
     })
 }
 
-/// Members that the leader has lost sight of: the first honest sign of a death.
+/// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
 fn suspects(sources: &Sources<'_>) -> Option<Fault> {
     let (group, behind) = (sources.seen.view.group.as_ref()?, not_current(sources).join(", "));
     (!behind.is_empty()).then(|| {
@@ -273,7 +274,7 @@ fn not_current(sources: &Sources<'_>) -> Vec<String> {
     members.filter(|member| !member.current).map(|member| member.name.clone()).collect()
 }
 
-/// The witness that this node keeps, where it does not run.
+/// Returns the fault of the witness assigned to this node: it is not running, or it holds a stream replica.
 fn witness_ill(sources: &Sources<'_>) -> Option<Fault> {
     let duty = duty(sources).filter(|duty| duty.node == sources.settings.node.as_str())?;
     let of_step = fault_of(sources, StepName::Witness);
@@ -290,7 +291,7 @@ fn witness_ill(sources: &Sources<'_>) -> Option<Fault> {
         let how = exit.map_or(String::new(), |exit| format!(", it ended at {}", exit.time));
         Fault::new(Reason::WitnessDown, format!("the witness {} does not run{how}", duty.name))
     };
-    // A NimsForest that began without a cluster needs none.
+    // A NimsForest that started without a cluster needs no witness.
     let alone =
         sources.settings.engine.kind == EngineKind::Nimsforest && sources.seen.view.cluster.is_empty();
     of_step.filter(|fault| fault.reason != Reason::WitnessDown).or_else(|| (wanted && !alone).then(down))
@@ -365,7 +366,7 @@ fn peers(sources: &Sources<'_>) -> Finding {
     Finding { peers: Some(peers.clone()), ..finding }
 }
 
-/// Peers to which this node comes from an address that they do not know for its own.
+/// Returns a fault if peers see this node connect from an address that is not in its registry entry.
 fn shut_out(peers: &[crate::node::Peer]) -> Option<Fault> {
     let strict = peers.iter().filter_map(|peer| Some((peer.node.as_str(), peer.sees?.to_string())));
     let (names, from): (Vec<_>, BTreeSet<_>) = strict.unzip();
@@ -379,7 +380,7 @@ fn shut_out(peers: &[crate::node::Peer]) -> Option<Fault> {
     Some(Fault::new(Reason::PeerSeesOtherAddress, message).withhold(public))
 }
 
-/// Entries of this forest that are no peers, in words.
+/// Describes the registry entries of this forest that are not used as peers.
 fn left_out(sources: &Sources<'_>) -> Option<String> {
     let left_out = &sources.seen.followed().left_out;
     (left_out.count > 0).then(|| format!("the registry has entries that are not followed: {left_out}"))
@@ -419,14 +420,15 @@ fn registry(sources: &Sources<'_>) -> Finding {
     }
 }
 
-/// Of what waits for the forest's secrets: why they are not there.
+/// If `fault` only reports missing secrets, returns the fault that explains why they are missing. Otherwise returns
+/// `fault`.
 fn nearer(sources: &Sources<'_>, fault: &Fault) -> Fault {
     let waits = fault.reason == Reason::SecretsMissing;
     let cause = waits.then(|| failed(sources, StepName::Secrets)).flatten();
     cause.unwrap_or_else(|| fault.clone())
 }
 
-/// The fault of the step that holds another one back; `None` while it has not been looked at.
+/// Returns the fault of the step `holder`, which blocks another step. Returns `None` if it has not been checked yet.
 fn held_by(sources: &Sources<'_>, holder: StepName) -> Option<Fault> {
     match &sources.machine.record(holder)?.standing {
         Standing::Differs(fault) | Standing::Due(fault) => {
@@ -445,7 +447,7 @@ fn share(sources: &Sources<'_>) -> Finding {
         sources.seen.share_latency.map_or(Observed::Nothing, |t| Observed::Millis(t.as_secs_f64() * 1e3));
     let at = record.seen.unwrap_or(sources.now);
     if sources.settings.share.is_none() {
-        // A plain directory is the registry's own affair: there is no share that could fail.
+        // The registry check covers a plain directory. There is no share that could fail.
         return Finding::pass(Observed::Nothing, "no share configured", sources.now);
     }
     match &record.standing {
@@ -471,7 +473,8 @@ fn firewall(sources: &Sources<'_>) -> Finding {
 }
 
 impl Finding {
-    /// Only two checks may fail; before the first look all do.
+    /// Caps the status at a warning, because only two checks may fail. The exception is startup, when all checks fail
+    /// until they have run.
     fn at_most_warn_unless_starting(self) -> Self {
         if self.reason == Some(Reason::Starting) { self } else { self.at_most_warn() }
     }

@@ -1,4 +1,4 @@
-//! The convergence of a node, as a pure state machine.
+//! The reconcile loop of a node, as a pure state machine.
 //!
 //! ```text
 //!              PassDue                       Looked: stands
@@ -9,68 +9,70 @@
 //!                         needs this step is held. Acted ► another pass
 //! ```
 //!
-//! Level-triggered: every pass looks at every step again, whatever happened before. Nothing here waits, reads a
-//! clock or touches the machine: time comes in with the events, effects go out as actions.
+//! The loop is level-triggered: every pass checks every step again, regardless of earlier results. This module never
+//! waits, reads a clock or does I/O. The time is passed in with each event, and effects are returned as actions.
 
 use std::time::{Duration, Instant};
 
 use crate::fault::Fault;
 use crate::steps::{Look, StepName};
 
-/// The longest pause between two tries of a step that fails.
+/// Maximum delay between retries of a failing step.
 pub const SLOWEST_RETRY: Duration = Duration::from_secs(60);
-/// No step goes through more until it stands.
+/// Upper bound on the number of distinct stages that a step goes through before it is in sync.
 const MOST_STAGES: usize = 24;
 
 #[derive(Debug)]
 pub enum Event {
-    /// Time for a pass, or something changed that calls for one.
+    /// The poll timer fired, or a change calls for a pass.
     PassDue,
-    /// A look came back.
+    /// A step's check has finished.
     Looked(StepName, Result<Look, Fault>),
-    /// An act came back.
+    /// A step's apply has finished.
     Acted(StepName, Result<String, Fault>),
 }
 
-/// What the driver is to do.
+/// Work for the reconciler task to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Compare what is with what should be.
+    /// Check the step: compare the observed state with the desired state.
     Look(StepName),
-    /// Make it so.
+    /// Apply the step: bring about the desired state.
     Act(StepName),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// Not looked at yet.
+    /// Not checked yet.
     Unknown,
-    /// As it should be.
+    /// In sync. The string describes the state.
     Stands(String),
-    /// Not as it should be, and an act is to put it right; the fault says what is missing.
+    /// Drifted, with an apply pending. The fault describes the difference.
     Due(Fault),
-    /// Not as it should be, and it cannot be put right for now; the fault says what failed.
+    /// Drifted and not fixable right now. The fault describes what failed.
     Differs(Fault),
-    /// Not looked at, because the named step does not stand.
+    /// Not checked, because it depends on the named step, which is not in sync.
     Held(StepName),
 }
 
 #[derive(Debug, Clone)]
 pub struct StepRecord {
     pub standing: Standing,
-    /// When that was last seen.
+    /// Time at which the state was last determined.
     pub seen: Option<Instant>,
     pub acting: bool,
-    /// What stands is the fault of an act, which says more than what a look finds: it stays until an act ends.
+    /// Whether the current fault comes from a failed apply. Such a fault is more informative than a check's, so a check
+    /// that finds drift does not replace it.
     act_failed: bool,
     failures: u32,
-    /// What was due and what was done since it stood last, in words.
+    /// Distinct drift messages and apply results since the step was last in sync.
     stages: Vec<String>,
     retry_at: Option<Instant>,
 }
 
 impl StepRecord {
-    /// A step that comes to something new gets on, and does not wait as one does that spins.
+    /// Records a stage. A new stage counts as progress and resets the backoff, so that only a step that repeats itself
+    /// is delayed.
     fn comes_to(&mut self, stage: &str) {
         if self.stages.len() < MOST_STAGES && self.stages.iter().all(|known| known != stage) {
             self.stages.push(stage.to_owned());
@@ -88,8 +90,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine that has seen nothing, for these steps in this order; a failed act is tried again after
-    /// `first_retry`, then twice as long, up to [`SLOWEST_RETRY`].
+    /// Creates a state machine for `steps`, which are checked in the given order. A failed apply is retried after
+    /// `first_retry`, and the delay doubles up to [`SLOWEST_RETRY`].
     pub fn new(steps: &[StepName], first_retry: Duration) -> Self {
         let record = StepRecord {
             standing: Standing::Unknown,
@@ -104,7 +106,8 @@ impl Machine {
         Self { records, cursor: None, again: false, first_retry }
     }
 
-    /// Takes in an event at `now` and says what to do. `jitter` in 0..1 spreads the retries of many nodes.
+    /// Handles an event at `now` and returns the actions to perform. `jitter`, from 0 to 1, spreads out the retries of
+    /// different nodes.
     pub fn step(&mut self, event: Event, now: Instant, jitter: f64) -> Vec<Action> {
         match event {
             Event::PassDue if self.cursor.is_some() => {
@@ -117,22 +120,22 @@ impl Machine {
         }
     }
 
-    /// Is a pass under way?
+    /// Returns whether a pass is in progress.
     pub fn in_pass(&self) -> bool {
         self.cursor.is_some()
     }
 
-    /// The record of `step`, if the machine has it.
+    /// Returns the record of `step`, or `None` if this state machine does not include the step.
     pub fn record(&self, step: StepName) -> Option<&StepRecord> {
         self.records.iter().find(|(name, _)| *name == step).map(|(_, record)| record)
     }
 
-    /// Does `step` stand? A step that this machine does not have holds nobody back.
+    /// Returns whether `step` is in sync. A step that is not included counts as in sync, so it blocks nothing.
     pub fn stands(&self, step: StepName) -> bool {
         self.record(step).is_none_or(|record| matches!(record.standing, Standing::Stands(_)))
     }
 
-    /// The first step that does not stand; `None` where the node has converged.
+    /// Returns the first step that is not in sync, or `None` if the node is fully reconciled.
     pub fn current(&self) -> Option<StepName> {
         self.records
             .iter()
@@ -195,7 +198,8 @@ impl Machine {
         record.acting = false;
         match result {
             Ok(deed) => {
-                // Only a look can say that it stands. An act that claims success and changes nothing must not spin.
+                // Only a check can confirm that the step is in sync. Count this attempt, so that an apply that succeeds
+                // without effect cannot loop without delay.
                 record.act_failed = false;
                 record.comes_to(&deed);
                 record.failures = record.failures.saturating_add(1);
@@ -213,7 +217,7 @@ impl Machine {
         self.step(Event::PassDue, now, jitter)
     }
 
-    /// Looks at the first step from `index` on that nothing holds back; the end of the list ends the pass.
+    /// Starts the check of the first unblocked step at or after `index`. The pass ends if there is none.
     fn look_from(&mut self, mut index: usize, now: Instant) -> Vec<Action> {
         while let Some((step, _)) = self.records.get(index) {
             let step = *step;
@@ -223,7 +227,7 @@ impl Machine {
             };
             let record = &mut self.records[index].1;
             record.standing = Standing::Held(holder);
-            // Once nothing holds it any more it is tried at once.
+            // Reset the backoff, so that the step is tried as soon as it is unblocked.
             record.act_failed = false;
             record.failures = 0;
             record.retry_at = None;
@@ -235,7 +239,8 @@ impl Machine {
     }
 }
 
-/// `first`, doubled with each failure, up to [`SLOWEST_RETRY`], and up to a quarter less by jitter.
+/// Returns `first`, doubled for each further failure and capped at [`SLOWEST_RETRY`]. Jitter shortens it by up to a
+/// quarter.
 fn retry_delay(first: Duration, failures: u32, jitter: f64) -> Duration {
     let doubled = first.saturating_mul(1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX));
     doubled.min(SLOWEST_RETRY).mul_f64(1.0 - 0.25 * jitter.clamp(0.0, 1.0))
@@ -260,7 +265,7 @@ mod tests {
         Machine::new(&StepName::ALL, Duration::from_secs(5))
     }
 
-    /// Runs a pass in which `world` answers the looks; returns the acts asked for.
+    /// Runs a pass in which `world` supplies the check results. Returns the steps to apply.
     fn pass(
         machine: &mut Machine,
         now: Instant,
@@ -282,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_share_holds_the_entry_and_not_the_engine() {
+    fn failing_share_blocks_the_registry_step_but_not_the_engine() {
         let mut machine = machine();
         let now = Instant::now();
         let acts = pass(&mut machine, now, |step| {
@@ -295,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_act_is_tried_again_later_and_its_fault_stays_in_between() {
+    fn failed_apply_is_retried_after_a_delay_and_keeps_its_fault_until_then() {
         let mut machine = machine();
         let start = Instant::now();
         let world = |step| {
@@ -305,7 +310,7 @@ mod tests {
         machine.step(Event::Acted(StepName::Share, Err(fault())), start, 0.0);
         assert_eq!(pass(&mut machine, start + Duration::from_secs(4), world), []);
         assert_eq!(machine.record(StepName::Share).unwrap().standing, Standing::Differs(fault()));
-        // Nor does the next try take it away: only its end does.
+        // The fault stays while the retry runs, and is cleared only when it finishes.
         assert_eq!(pass(&mut machine, start + Duration::from_secs(5), world), [StepName::Share]);
         let standing = |machine: &Machine| machine.record(StepName::Share).unwrap().standing.clone();
         assert_eq!(standing(&machine), Standing::Differs(fault()));
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn an_act_under_way_is_not_started_twice() {
+    fn running_apply_is_not_started_twice() {
         let mut machine = machine();
         let now = Instant::now();
         let world = |step| {
@@ -330,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn acts_that_get_on_follow_each_other_at_once_and_none_spins() {
+    fn applies_run_without_delay_only_while_they_make_progress() {
         let at_once = |deed: fn(usize) -> usize| {
             let (step, now) = (StepName::Leave, Instant::now());
             let mut machine = Machine::new(&[step], Duration::from_secs(5));
@@ -348,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_slow_down_and_stay_bounded() {
+    fn retry_delay_doubles_up_to_the_maximum() {
         let first = Duration::from_secs(5);
         assert_eq!(retry_delay(first, 1, 0.0), Duration::from_secs(5));
         assert_eq!(retry_delay(first, 3, 0.0), Duration::from_secs(20));
@@ -369,10 +374,10 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the steps say, and whether acts come back well, badly or late: a pass ends, no step that
-        /// needs one that does not stand is touched, and no act runs twice at once.
+        /// For any check results, and whether applies succeed, fail or finish late: every pass ends, no step is checked
+        /// before its dependencies are in sync, and no apply runs twice concurrently.
         #[test]
-        fn order_and_needs_are_kept(
+        fn passes_respect_dependencies_and_never_run_an_apply_twice_at_once(
             rounds in proptest::collection::vec((answers(), any::<u8>(), 0u64..90), 1..30)
         ) {
             let mut machine = machine();

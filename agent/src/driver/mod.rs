@@ -1,8 +1,8 @@
-//! The driver: the one task that changes anything.
+//! The reconciler: the task that checks and applies the node's steps.
 //!
-//! [`machine`] decides, purely; [`task::Driver`] carries out what it decides, merges what it learns, and publishes
-//! a [`crate::node::Snapshot`] after every turn; everybody else reads that. [`findings`] says, purely, how the
-//! checks stand.
+//! [`machine`] is the pure state machine that decides what to do. [`task::Driver`] performs its actions, merges the
+//! results into the observed state and publishes a [`crate::node::Snapshot`] for the rest of the agent to read.
+//! [`findings`] computes the health checks from that state.
 
 mod complaint;
 mod diagnosis;

@@ -1,4 +1,4 @@
-//! What everybody else gets to see of the driver: the snapshot, the events, systemd's status line and the log.
+//! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,16 +14,16 @@ use crate::settings::EngineKind;
 use crate::steps::StepName;
 use crate::systemd;
 
-/// Step of /health while the children are being stopped.
+/// Step name that `/health` shows while the child processes are being stopped.
 pub(super) const STOPPING: &str = "stopping";
 
-/// Publishes. What did not change is said once.
+/// Publisher of the reconciler's state. It emits events, log messages and status lines only for changes.
 pub(super) struct Publisher {
     snapshots: watch::Sender<Arc<Snapshot>>,
     systemd: systemd::Notifier,
     status: String,
     voice: Voice,
-    /// Was the founder waiting for those that were planted with it?
+    /// Whether, at the previous publish, the founder was waiting for the nodes that were planted with it.
     was_pairing: bool,
 }
 
@@ -32,7 +32,7 @@ impl Publisher {
         Self { snapshots, systemd, status: String::new(), voice: Voice::default(), was_pairing: false }
     }
 
-    /// Publishes how things stand. `ending`: the step's name while the agent ends.
+    /// Publishes the current state. `ending` overrides the step name during shutdown.
     pub(super) fn publish(&mut self, sources: &Sources<'_>, ending: Option<&'static str>) {
         let found = findings(sources);
         let last = Arc::clone(&self.snapshots.borrow());
@@ -108,19 +108,19 @@ impl Publisher {
         }
     }
 
-    /// Counts what the agent has done.
+    /// Records the outcome and duration of an apply in the step statistics.
     pub(super) fn acted(&self, step: StepName, is_done: bool, took: Duration) {
         self.snapshots
             .send_modify(|snapshot| Arc::make_mut(snapshot).acts.count(step.as_str(), is_done, took));
     }
 
-    /// Notes something that the agent itself does.
+    /// Records an event for an action of the agent itself.
     pub(super) fn event(&self, step: &str, message: &str) {
         self.snapshots.send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "at", None, message));
     }
 }
 
-/// Where the node is: `ready` is it only where the engine runs and answers, too.
+/// Returns the name of the node's current step. It is `ready` only if all steps are in sync and no fatal check fails.
 fn step(sources: &Sources<'_>, found: &Findings) -> &'static str {
     let serves = found.iter().iter().all(|(name, found)| !name.is_fatal() || found.status != Status::Fail);
     match sources.machine.current() {
@@ -130,8 +130,8 @@ fn step(sources: &Sources<'_>, found: &Findings) -> &'static str {
     }
 }
 
-/// Where NimsForest takes clients, while it runs: at no port that anybody knows. A nats-server in its place listens as it
-/// was told.
+/// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
+/// listens on the configured port.
 fn onward(sources: &Sources<'_>) -> Option<Onward> {
     let is_nimsforest = sources.settings.engine.kind == EngineKind::Nimsforest;
     let pid = sources.engine.pid().filter(|_| is_nimsforest)?;
@@ -140,8 +140,8 @@ fn onward(sources: &Sources<'_>) -> Option<Onward> {
     (at.port() != sources.settings.listen.client.port()).then_some(Onward { pid, at })
 }
 
-/// What this node is to NimsForest. Where that runs this is its node, also while an agent that has just begun does not
-/// know the claim yet.
+/// Returns this node's NimsForest role. A node that runs NimsForest is active, even if a newly started agent has not
+/// read the leader lease yet.
 fn role(sources: &Sources<'_>) -> Role {
     let seen = sources.seen;
     let runs_it = |pid| seen.runs == Some((pid, EngineKind::Nimsforest)) || seen.is_active(sources.settings);
@@ -152,7 +152,7 @@ fn role(sources: &Sources<'_>) -> Role {
     }
 }
 
-/// Is the group that this node is in one that it has founded?
+/// Returns whether this node bootstrapped its cluster.
 fn founded(sources: &Sources<'_>) -> bool {
     let record = sources.seen.record();
     record.is_some_and(|record| record.founder == sources.settings.node.as_str())

@@ -1,4 +1,4 @@
-//! The driver's task: runs looks and acts, follows the engine and the probes, and publishes.
+//! The reconciler task: runs checks and applies, tracks the child processes and probe results, and publishes the state.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,57 +34,58 @@ mod ending;
 mod lives;
 mod rest;
 
-/// How often the driver shows that it lives, whatever `poll_interval` is.
+/// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
 const BEAT: Duration = Duration::from_secs(1);
-/// Longer than any look may take by its own deadlines; a pass ends even if one forgets its own.
+/// Timeout of a check. It exceeds every check's own timeouts and ensures that a pass ends even if one is missing.
 const LOOK_DEADLINE: Duration = Duration::from_secs(20);
-/// Longer than any act: an update of the registry may wait for minutes on another holder, and on bad bytes.
+/// Timeout of an apply. It is long because a registry update may wait minutes for another lease holder or on corrupt
+/// contents.
 const ACT_DEADLINE: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 pub struct Supervisors {
     pub engine: SupervisorHandle,
     pub witness: SupervisorHandle,
-    /// Of the companion, which runs only while an order needs it.
+    /// Supervisor of the admin server, which runs only while a request needs it.
     pub companion: SupervisorHandle,
-    /// Of the front, which takes clients from outside.
+    /// Supervisor of the ingress server, which accepts external clients.
     pub front: SupervisorHandle,
 }
 
-/// How the driver ended.
+/// The way in which the reconciler exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// The children are to be stopped.
+    /// The child processes are stopped.
     Stop,
-    /// The children go on under the next agent.
+    /// The child processes keep running and are adopted by the next agent.
     Reload,
 }
 
 pub struct Parts {
     pub settings: Arc<Settings>,
     pub steps: Vec<(StepName, Arc<dyn Step>)>,
-    /// What is known already: the kept registry, a removal.
+    /// Initial observed state, such as the cached registry and a removal marker.
     pub seen: Seen,
     pub children: Supervisors,
-    /// What the prober sees.
+    /// Probe results from the prober.
     pub observations: mpsc::Receiver<Observation>,
-    /// Told whenever the registry or the secrets were written by anybody.
+    /// Notifications of writes to the registry or the secrets.
     pub changes: Changes,
-    /// What the prober is to look at.
+    /// Sends the observed state to the prober, which takes its targets from it.
     pub targets: watch::Sender<Seen>,
-    /// Where the snapshots go.
+    /// Channel on which snapshots are published.
     pub snapshots: watch::Sender<Arc<Snapshot>>,
-    /// Told the engine's pid.
+    /// Channel on which the engine's pid is published.
     pub running: watch::Sender<Option<u32>>,
-    /// What the steps want of the supervisors.
+    /// Desired states of the child processes, sent by the steps.
     pub wants: mpsc::UnboundedReceiver<(ChildName, Want)>,
-    /// Requests, from signals.
+    /// Stop and reload requests from signals.
     pub requests: mpsc::UnboundedReceiver<Request>,
-    /// May a reload go ahead? Says why not.
+    /// Check that must pass before a reload.
     pub reload_allowed: Arc<ReloadCheck>,
 }
 
-/// Says why a reload may not go ahead.
+/// Checks whether a reload may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 enum Done {
@@ -96,7 +97,7 @@ enum Done {
     ReloadChecked(Result<(), String>),
 }
 
-/// The driver; [`Driver::run`] is its life.
+/// The reconciler. [`Driver::run`] is its main loop.
 pub struct Driver {
     settings: Arc<Settings>,
     children: Supervisors,
@@ -119,26 +120,26 @@ pub struct Driver {
     complaints: Complaints,
     engine_vigil: Vigil,
     witness_vigil: Vigil,
-    /// Is a look at the disks under way?
+    /// Whether a disk check is in progress.
     disks_are_seen: bool,
-    /// Has the engine's log no room for a word, nor its store?
+    /// Whether the file systems of both the engine's log and its store are completely full.
     engine_is_mute: bool,
-    /// What the acts failed of that were not done since: the same is not said twice.
+    /// Last error of each step whose apply has not succeeded since, used to avoid logging the same error twice.
     failed: HashMap<StepName, String>,
     jobs: FuturesUnordered<BoxFuture<'static, Done>>,
     publisher: Publisher,
     systemd: systemd::Notifier,
     calm: Calm,
-    /// When the last pass began that read the share.
+    /// Start time of the last scheduled pass that read the share.
     share_read: Instant,
-    /// Does this pass take the share for unchanged?
+    /// Whether the current pass assumes that the share is unchanged and skips reading it.
     spares_share: bool,
-    /// What commands have left word of.
+    /// Identities of the request files and the store at the last disk check.
     asked: Requests,
 }
 
 impl Driver {
-    /// A driver that has looked at nothing yet.
+    /// Creates a reconciler that has not checked any step yet.
     pub fn new(parts: Parts, systemd: systemd::Notifier) -> Self {
         let Parts { settings, steps, seen, children, observations, changes, targets, .. } = parts;
         let Parts { snapshots, running, wants, requests, reload_allowed, .. } = parts;
@@ -178,10 +179,10 @@ impl Driver {
         }
     }
 
-    /// Converges the node until somebody asks for an end; then ends the children, or lets go of them.
+    /// Reconciles the node until a stop or reload is requested, then stops the child processes or detaches from them.
     ///
-    /// Cancel safety: every arm only awaits a receiver, a timer or the set of jobs, all of which keep what they
-    /// hold when another arm is taken.
+    /// Cancel safety: every `select!` branch awaits only a receiver, a timer or the job set, none of which loses data
+    /// when another branch completes first.
     pub async fn run(mut self) -> Ending {
         let mut passes = tokio::time::interval(self.settings.poll_interval);
         passes.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -196,12 +197,13 @@ impl Driver {
                 _ = passes.tick() => goes_on = !self.pass_by_the_clock(),
                 _ = beats.tick() => {
                     self.systemd.alive();
-                    // Its end is told of.
+                    // The state is published when the disk check finishes.
                     goes_on = self.look_at_disks();
                 }
                 Some(()) = bell.rings(), if !self.disks_are_seen => goes_on = self.look_at_disks(),
                 Some(done) = self.jobs.next() => {
-                    // The next look comes at once, and a beat each second tells of one that hangs.
+                    // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
+                    // publishes if one hangs.
                     let is_look = matches!(done, Done::Looked(..));
                     ending = self.done(done);
                     goes_on = is_look && self.machine.in_pass();
@@ -288,10 +290,10 @@ impl Driver {
         for fact in looked.facts {
             self.seen.learn(fact);
         }
-        // The entry is to name another address.
+        // If the node's addresses changed, its registry entry must be updated.
         self.spares_share &= self.seen.place() == place;
         if binary.is_some() && self.seen.binary != binary {
-            // Another executable: what the last one died of says nothing about it.
+            // The binary changed, so the previous one's crashes are no reason to back off.
             self.children.engine.retry();
         }
         let withheld = |fault: &Fault| [Reason::StoreMissing, Reason::StoreOther].contains(&fault.reason);
@@ -299,7 +301,7 @@ impl Driver {
             && matches!(looked.result, Ok(Look::Stands(_)))
             && self.diagnosis.as_ref().is_some_and(withheld)
         {
-            // The store is back.
+            // The store is available again.
             self.children.engine.retry();
         }
         self.heed_removal();
@@ -325,7 +327,7 @@ impl Driver {
         self.feed(Event::Acted(name, result));
     }
 
-    /// A node that was taken out on purpose stops its engine, whatever else does not stand.
+    /// Stops the engine if the node was removed on purpose, regardless of the state of the other steps.
     fn heed_removal(&self) {
         if let Some(since) = &self.seen.removed {
             let reason = format!("the node was taken out on purpose at {since}");
@@ -341,12 +343,12 @@ impl Driver {
         let pid = status.pid();
         self.running.send_if_modified(|known| std::mem::replace(known, pid) != pid);
         if before != self.seen.engine || ran != self.seen.runs {
-            // Whoever asks it is to know at once.
+            // Notify the prober immediately.
             self.targets.send_replace(self.seen.clone());
             self.pass_at_once();
         }
         self.heed_children();
-        // What was seen of an engine that has ended says nothing about the next one; the peers are as they were.
+        // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
         if let Some(observation) = self.observation.as_mut().filter(|_| pid.is_none() || pid != before.pid) {
             (observation.engine, observation.jetstream) = (None, None);
         }
@@ -356,10 +358,11 @@ impl Driver {
         }
         let kind = self.running_kind();
         if status.phase == ChildPhase::Starting {
-            // One made way for the other, or that is told already; who cannot be started again waits.
+            // The process is being replaced, or its exit was already diagnosed. One that cannot be restarted enters
+            // backoff instead.
             return;
         }
-        // It may look through /proc for who holds a port.
+        // The diagnosis may scan `/proc` for the owner of a port, which blocks.
         let diagnosis = tokio::task::spawn_blocking(move || diagnose(kind, &status));
         self.jobs.push(Box::pin(async move { Done::Diagnosed(diagnosis.await.unwrap_or_default()) }));
     }
@@ -381,16 +384,16 @@ impl Driver {
 
     fn observed(&mut self, observation: Observation) {
         if self.of_unknown_kind().is_some() {
-            // Before any step hears that it answers.
+            // Determine the kind of process before any step learns that it responds.
             self.engine_changed();
         }
         let is_well = self.heed_application(&observation);
-        // One that leaves ends before its supervisor is told, which is not to start it again in that moment.
+        // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
         let leaving = self.seen.record().and_then(|record| record.leaving.as_ref());
         let stays = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
         self.children.engine.healthy(is_well && stays);
         self.heed_signs(&observation);
-        // A leader that has come, a member that is current now: steps wait for it.
+        // Steps wait for changes such as a new leader or a member becoming current.
         let changed = self.seen.observed(&observation);
         self.observation = Some(observation);
         if changed {
@@ -405,7 +408,7 @@ impl Driver {
             self.publisher.event(StepName::Engine.as_str(), reason);
         }
         match child {
-            // Wanted before the node was taken out.
+            // Ignore a request that was made before the node was removed.
             ChildName::Engine if self.seen.removed.is_some() && !matches!(want, Want::Stop { .. }) => {}
             ChildName::Engine => self.children.engine.want(want),
             ChildName::Witness => self.children.witness.want(want),

@@ -1,4 +1,5 @@
-//! Of a crash loop the reason that tells most: a later end may say less, or only what follows from it. Pure.
+//! Remembers the most specific cause of a crash loop, because later exits may be less informative or mere consequences
+//! of it. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -6,15 +7,16 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// So long a reason holds without being heard again: longer than two tries of a crash loop are apart.
+/// Time for which a cause stays valid without another exit. It exceeds the delay between restarts in a crash loop.
 const HOLDS: Duration = Duration::from_secs(180);
 
-/// The latest reason that told something.
+/// The most recent specific cause of an exit, and when it last applied.
 #[derive(Debug, Default)]
 pub(super) struct Telling(Option<(Fault, Instant)>);
 
 impl Telling {
-    /// What is to be said of an end that was explained so; `looped`: one of a crash loop.
+    /// Returns the fault to report for an exit that was diagnosed as `fault`. In a crash loop (`looped`), a recent
+    /// specific cause replaces a generic one.
     pub(super) fn heed(&mut self, fault: Fault, looped: bool, now: Instant) -> Fault {
         let is_general = matches!(
             fault.reason,
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_general_end_does_not_take_the_place_of_a_telling_one() {
+    fn generic_exit_does_not_replace_a_specific_cause_in_a_crash_loop() {
         let (mut telling, now) = (Telling::default(), Instant::now());
         let (queue, killed) = (Reason::NimsforestWorkQueue, Reason::EngineExited);
         let mut heed = |reason, looped, seconds| {

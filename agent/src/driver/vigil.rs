@@ -1,54 +1,59 @@
-//! Is a child of no use any more, although its process lives? Pure: looks and times come in, [`Vigil::ailment`] judges.
+//! Watchdog: detects a server that is still running but hung. It does no I/O. The caller supplies probe results and
+//! times, and [`Vigil::ailment`] returns the result. A server counts as hung in these cases:
 //!
-//! - It is silent: neither its monitoring nor its client port says anything, again and again.
-//! - Its store stays dead after the disk was full or failed, which no server of any version mends by itself (measured):
-//!   2.14 and later take nothing into such a stream, or switch JetStream off.
-//! - Its JetStream API cannot reach the meta leader that it follows, and reloading it did not help.
+//! - Neither its monitoring port nor its client port responds to repeated probes.
+//! - Its store stays unusable after the disk was full or failed. No server version recovers from that on its own
+//!   (measured). Versions 2.14 and later reject writes to the affected stream or disable JetStream.
+//! - Its JetStream API cannot reach the meta leader that it follows, and reloading did not help.
 //!
-//! Nothing is said of one that is slow: while a server starts or reads a large store its monitoring port answers, and
-//! JetStream counts as gone only where it was there. Nor does a machine that slept, or this agent, make anybody silent:
-//! a gap between two looks counts for no more than a look may last, and one late look is none.
+//! A slow server is not reported. Its monitoring port responds while it starts or loads a large store, and JetStream
+//! counts as lost only if it was available before. Suspending the host or the agent does not trigger the watchdog
+//! either. The gap between two probes counts for at most the maximum duration of a probe, and one late probe is never
+//! enough.
 
 use std::time::{Duration, Instant};
 
 use crate::jetstream::signs::{Signs, Sound};
 use crate::node::{Ailment, Illness, LONGEST_LOOK};
 
-/// Fewer looks in a row show nothing.
+/// Minimum number of consecutive failed probes.
 const LOOKS: u32 = 5;
-/// One that has not answered yet has so many times as long.
+/// Timeout multiplier for a process that has never responded.
 const STARTING: u32 = 10;
-/// JetStream alone may be silent for so many times as long, where the disk was not seen full: large streams take time.
+/// Timeout multiplier for when only JetStream is unavailable and the disk was not seen full. Large streams take time.
 const STORE: u32 = 5;
-/// The same where it was.
+/// Timeout for an unavailable JetStream after the disk was seen full.
 const STORE_AFTER_FULL: Duration = Duration::from_secs(10);
-/// For so long there has to be room again.
+/// Time for which the disk must have free space again before a restart.
 const CALM: Duration = Duration::from_secs(5);
-/// A server that is deaf to its leader is reloaded every ten seconds: by then some of these did not help.
+/// Timeout for a server that cannot reach its meta leader. Such a server is reloaded every ten seconds, so several
+/// reloads have failed by then.
 const DEAF: Duration = Duration::from_secs(60);
-/// One that became so within its first minute has few clients yet, and whoever plants the forest waits for it.
+/// Age below which the shorter timeout applies. Such a server has few clients yet, and `plant` is waiting for it.
 const YOUNG: Duration = Duration::from_secs(60);
 const DEAF_WHEN_YOUNG: Duration = Duration::from_secs(25);
-/// After so many that did not help, no other is tried unless the disk was full: it is ill itself.
+/// Number of ineffective restarts after which no more are attempted unless the disk was full. The disk itself is then
+/// presumably faulty.
 const RENEWALS: u32 = 2;
-/// Doubled with each process that ailed of its store, and forgotten after so long without.
+/// Upper limit of the restart delay, which doubles with each process that had a store failure. The count of restarts is
+/// reset after this long without a failure.
 const LONGEST_CALM: Duration = Duration::from_hours(1);
 
-/// How much room the disk has.
+/// Free space on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
     /// The next write may fail.
     Full,
-    /// Too little to begin anew with.
+    /// Too little to restart the server.
     Little,
-    /// Enough, or nobody can tell.
+    /// Enough, or unknown.
     Enough,
 }
 
-/// How long something has said nothing, by looks that came one after the other.
+/// Tracks consecutive failed probes and their total duration.
 #[derive(Debug, Default)]
 struct Silence {
-    /// It has spoken before.
+    /// Whether a probe has ever succeeded.
     spoke: bool,
     looks: u32,
     since: Option<Instant>,
@@ -75,48 +80,48 @@ impl Silence {
     }
 }
 
-/// One process.
+/// State of the watched process.
 #[derive(Debug, Default)]
 struct Patient {
     pid: u32,
-    /// It was there before this agent: nobody knows what it has answered.
+    /// Whether the process was adopted from a previous agent, in which case its earlier responses are unknown.
     adopted: bool,
-    /// When it was looked at first, if this agent has started it.
+    /// Time of the first probe, if this agent started the process.
     begun: Option<Instant>,
     ports: Silence,
-    /// The silence is its own, and not of something between.
+    /// Whether the failed probes are certainly caused by the process and not by the network or a firewall.
     certain: bool,
     jetstream: Silence,
     leader: Silence,
     was_full: bool,
-    /// When a line of its own first said that a write failed.
+    /// Time at which the process first logged a failed write.
     complained: Option<Instant>,
 }
 
-/// The watch over one child.
+/// Watchdog of one child process.
 #[derive(Debug, Default)]
 pub(super) struct Vigil {
-    /// `hung_after`.
+    /// The `hung_after` setting.
     limit: Duration,
     patient: Option<Patient>,
-    /// The latest complaint; what stands in the log when a process begins is not of it.
+    /// Most recent write error in the log, kept so that a line from a previous process is not attributed to a new one.
     line: Option<String>,
-    /// What stood in the log when this agent began is of before.
+    /// Whether the log has been read before. Lines found on the first read predate this agent.
     has_read: bool,
     room_since: Option<Instant>,
-    /// How many processes in a row were replaced for their store.
+    /// Number of consecutive restarts for store or JetStream failures.
     renewals: u32,
     calm_since: Option<Instant>,
     found: Option<Ailment>,
 }
 
 impl Vigil {
-    /// Over a child that may be silent for `limit`; zero: for ever.
+    /// Creates a watchdog for a process that may be unresponsive for `limit`. Zero means no limit.
     pub(super) fn new(limit: Duration) -> Self {
         Self { limit, ..Self::default() }
     }
 
-    /// This process runs now, or none.
+    /// Sets the process to watch, or `None` if none is running.
     pub(super) fn of(&mut self, pid: Option<u32>, adopted: bool) {
         if self.patient.as_ref().map(|patient| patient.pid) == pid {
             return;
@@ -127,7 +132,7 @@ impl Vigil {
         self.patient = pid.map(|pid| Patient { pid, adopted, ..Patient::default() });
     }
 
-    /// One look at the process `pid`.
+    /// Records a probe result for the process `pid`.
     pub(super) fn look(&mut self, pid: u32, seen: Signs, at: Instant) {
         let Some(patient) = self.patient.as_mut().filter(|patient| patient.pid == pid) else { return };
         if !patient.adopted {
@@ -137,7 +142,7 @@ impl Vigil {
         patient.certain = match seen.sound {
             Sound::Heard => false,
             Sound::Mute => true,
-            // One that never answered may listen elsewhere.
+            // A process that has never responded may be listening on another port.
             Sound::Refused => patient.certain || patient.ports.spoke,
             Sound::Cut => patient.certain,
         };
@@ -146,14 +151,14 @@ impl Vigil {
         }
     }
 
-    /// Does the process `pid` hear the leader that it follows, as far as it follows one?
+    /// Records whether the process `pid` can reach its meta leader. `hears` is also `true` if it has no leader.
     pub(super) fn hears(&mut self, pid: u32, hears: bool, at: Instant) {
         if let Some(patient) = self.patient.as_mut().filter(|patient| patient.pid == pid) {
             patient.leader.look(hears, at);
         }
     }
 
-    /// The latest line that tells of a write that failed, if there is one at `now`.
+    /// Records the most recent log line that reports a failed write, if there is one.
     pub(super) fn read(&mut self, line: Option<&str>, now: Instant) {
         let is_first = !std::mem::replace(&mut self.has_read, true);
         let Some(line) = line.filter(|line| self.line.as_deref() != Some(*line)) else { return };
@@ -163,14 +168,14 @@ impl Vigil {
         }
     }
 
-    /// Its writes fail, and its log has no room for the line that would say so.
+    /// Records a write failure that the process cannot log, because the log's disk is full too.
     pub(super) fn fails_unheard(&mut self, now: Instant) {
         if let Some(patient) = &mut self.patient {
             patient.complained.get_or_insert(now);
         }
     }
 
-    /// How much room there is at `now`.
+    /// Records the free disk space at `now`.
     pub(super) fn room(&mut self, room: Room, now: Instant) {
         match (room, &mut self.patient) {
             (Room::Full, Some(patient)) => patient.was_full = true,
@@ -182,7 +187,8 @@ impl Vigil {
         }
     }
 
-    /// Is it of no use, and would another be? The same process ails since the same moment, however often it is asked.
+    /// Returns the hang, if the process is hung and a restart would help. Repeated calls report the same start time for
+    /// the same hang.
     pub(super) fn ailment(&mut self, now: Instant) -> Option<Ailment> {
         let illness = self.patient.as_ref().and_then(|patient| self.illness(patient, now));
         self.found = match (illness, &self.patient) {
@@ -200,7 +206,7 @@ impl Vigil {
         self.found
     }
 
-    /// Is the disk full, and JetStream gone of it without a word?
+    /// Returns whether JetStream became unavailable on a full disk that still has too little space.
     pub(super) fn is_stuck_on_full_disk(&self) -> bool {
         let stuck = |patient: &Patient| patient.was_full && patient.jetstream.looks > 1;
         self.room_since.is_none() && self.patient.as_ref().is_some_and(stuck)
@@ -213,7 +219,7 @@ impl Vigil {
             return Some(Illness::Silent);
         }
         let calm = CALM.saturating_mul(2u32.saturating_pow(self.renewals)).min(LONGEST_CALM);
-        // On a disk without room another would fare no better.
+        // A restart does not help while the disk has no free space.
         let room_since = self.room_since?;
         let is_calm = |since: Option<Instant>| {
             since.is_some_and(|since| now.saturating_duration_since(since.max(room_since)) >= calm)

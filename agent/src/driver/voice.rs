@@ -1,7 +1,8 @@
-//! How loudly the log says how the checks stand. Pure.
+//! Chooses the log level for changes in the health checks. This module does no I/O.
 //!
-//! A warning wakes people. What belongs to every start (no leader yet, a peer that is still booting) is said quietly
-//! at first, and as a warning once it has stood for [`PATIENCE`]; /health and /events tell it at once.
+//! Warnings may page an operator. Conditions that occur in every start, such as no leader yet or a peer that is still
+//! booting, are logged at info level first and become a warning after [`PATIENCE`]. `/health` and `/events` report them
+//! immediately.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,26 +12,26 @@ use forest_core::reason::Reason;
 
 use crate::node::Finding;
 
-/// What passes by itself has done so by then.
+/// Time within which a transient condition is expected to clear.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A line for the log.
+/// The kind of message to log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Line {
     /// The check passes now.
     Passes,
-    /// It does not, which is no news for anybody who is woken by warnings.
+    /// The check does not pass, but the condition is expected to be transient. Logged at info level.
     Quiet(Reason),
-    /// Somebody should look.
+    /// The check needs an operator's attention.
     Warning(Reason),
 }
 
-/// What was said quietly, by the check's key, and since when that stands.
+/// The checks whose problem was logged at info level only, each with the time at which the problem began.
 #[derive(Debug, Default)]
 pub(super) struct Voice(BTreeMap<CheckName, Instant>);
 
 impl Voice {
-    /// What is to be said of a check that was `old` and is `new`; `None`: nothing.
+    /// Returns the message to log for a check whose result went from `old` to `new`, if any.
     pub(super) fn hear(
         &mut self,
         key: CheckName,
@@ -46,13 +47,13 @@ impl Voice {
         let is_patient = new.under_way || belongs_to_a_start(reason);
         if !is_patient {
             self.0.remove(&key);
-            // What was said quietly of this very reason is to be heard now.
+            // Also warn if the same reason was previously logged at info level only.
             let changed = (old.status, old.reason) != (new.status, new.reason);
             return (changed || since.is_some()).then_some(Line::Warning(reason));
         }
         let changed = (old.status, old.reason) != (new.status, new.reason);
         match since {
-            // A chain of such reasons is one wait.
+            // Successive transient reasons share one timer.
             Some(since) if now.saturating_duration_since(since) >= PATIENCE => {
                 self.0.remove(&key);
                 Some(Line::Warning(reason))
@@ -66,7 +67,7 @@ impl Voice {
     }
 }
 
-/// Does every healthy node, or every growing forest, go through it?
+/// Returns whether `reason` occurs in a normal node start or while a forest grows.
 fn belongs_to_a_start(reason: Reason) -> bool {
     matches!(
         reason,
@@ -112,7 +113,7 @@ mod tests {
         }
     }
 
-    /// Hears each of these for as many seconds as stand beside it.
+    /// Feeds in each reason once a second for the given number of seconds, and returns the logged messages.
     fn told(course: &[(Option<Reason>, u32)]) -> Vec<Line> {
         let (mut voice, mut now, mut old) = (Voice::default(), Instant::now(), finding(None));
         let mut lines = Vec::new();
@@ -128,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn a_start_warns_of_nothing() {
+    fn normal_start_logs_no_warning() {
         let (unreachable, leaderless) = (Reason::NatsUnreachable, Reason::JetstreamNoLeader);
         let course = [(Some(unreachable), 5), (Some(leaderless), 10), (None, 60)];
         assert_eq!(told(&course), [Line::Quiet(unreachable), Line::Quiet(leaderless), Line::Passes]);
     }
 
     #[test]
-    fn what_stays_is_warned_of_once() {
+    fn persistent_startup_condition_logs_one_warning() {
         let (gone, leaderless) = (Reason::PeerUnreachable, Reason::JetstreamNoLeader);
         assert_eq!(told(&[(Some(gone), 100)]), [Line::Quiet(gone), Line::Warning(gone)]);
         let chain = told(&[(Some(gone), 15), (Some(leaderless), 15)]);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_warned_of_at_once() {
+    fn non_transient_fault_logs_a_warning_immediately() {
         let (refused, wait) = (Reason::ShareWrongPassword, Reason::EngineStarting);
         assert_eq!(told(&[(Some(refused), 50)]), [Line::Warning(refused)]);
         let after = told(&[(Some(wait), 2), (Some(refused), 50), (None, 2)]);

@@ -1,5 +1,6 @@
-//! That the running engine goes on with the list of routes that it has read, although its file lists others: a note in
-//! runtime_dir for the agent that comes next, which cannot ask the engine.
+//! Pending routes: records that the running engine still uses the route list it last loaded, although its config file
+//! lists different routes. The record is kept in `runtime_dir` for the next agent, which cannot get this from the
+//! engine.
 
 use forest_core::program::Sha256;
 use serde::{Deserialize, Serialize};
@@ -8,11 +9,11 @@ use crate::engine::nats_config::Config;
 use crate::fault::Fault;
 use crate::state::{File, Kept, StateFile};
 
-/// What is noted.
+/// Record of an engine process whose route list is out of date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Behind {
     pid: u32,
-    /// Of all that it has read but the routes.
+    /// SHA-256 of the loaded config, excluding the routes.
     digest: String,
 }
 
@@ -26,16 +27,16 @@ impl Kept for Behind {
     const FILE: File = File::EngineBehind;
 }
 
-/// The note's file.
+/// State file that holds the record.
 pub type BehindFile = StateFile<Behind>;
 
 impl BehindFile {
-    /// Has the process `pid` read all of `config` but the routes?
+    /// Returns whether the process `pid` is recorded as having loaded all of `config` except the routes.
     pub fn is_noted(&self, pid: u32, config: &Config) -> bool {
         self.read() == Some(Behind::new(pid, config))
     }
 
-    /// It has.
+    /// Records that the process `pid` has loaded all of `config` except the routes.
     pub fn note(&self, pid: u32, config: &Config) -> Result<(), Fault> {
         self.write(&Behind::new(pid, config))
     }
@@ -48,7 +49,7 @@ mod tests {
     use crate::state::tests::settings;
 
     #[test]
-    fn a_note_is_of_one_process_and_of_all_but_its_routes() {
+    fn record_matches_the_same_pid_and_config_regardless_of_routes() {
         let dir = tempfile::tempdir().unwrap();
         let file = BehindFile::new(&settings(dir.path()));
         let config = |rest: &str, to: u8| {

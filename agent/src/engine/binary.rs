@@ -1,4 +1,4 @@
-//! The engine's executable, looked at: is it there, and can this machine run it?
+//! Checks that the engine binary exists and can run on this host.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -11,27 +11,27 @@ use rustix::fs::Access;
 
 use crate::fault::Fault;
 
-/// How an executable was found.
+/// Result of inspecting a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum State {
     Present,
-    /// There is nothing at its path.
+    /// The path does not exist.
     Missing,
-    /// There is something else: a directory, a device; said in words.
+    /// The path is not a regular file. The string describes it, for example as a directory.
     NotAFile(&'static str),
-    /// No permission to execute it: its mode, or a file system mounted noexec.
+    /// Execution is not permitted, because of the file mode or a `noexec` mount.
     NotExecutable,
     /// Neither an ELF file nor a script.
     NotAProgram,
-    /// An ELF file for another kind of machine, said in words.
+    /// An ELF file for another architecture, which the string names.
     WrongMachine(String),
-    /// Its digest is another than the configured one.
+    /// The file has this digest, which differs from the configured one.
     OtherDigest(Sha256),
     Unreadable(String),
 }
 
 impl State {
-    /// What is wrong with the executable at `path`; `None` where it can be run.
+    /// Returns the fault for the binary at `path`, or `None` if it can run.
     pub fn fault(&self, path: &Path) -> Option<Fault> {
         let path = path.display();
         let (reason, message) = match self {
@@ -57,13 +57,13 @@ impl State {
     }
 }
 
-/// Looks at executables, and hashes one again only when it has changed.
+/// Inspects binaries and caches the digest until the file changes.
 #[derive(Debug, Default)]
 pub struct Inspector {
     hashed: Option<(Identity, Sha256)>,
 }
 
-/// What changes whenever a file is replaced or written to.
+/// File metadata that changes whenever the file is replaced or modified.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     dev: u64,
@@ -84,7 +84,7 @@ impl Identity {
 }
 
 impl Inspector {
-    /// Looks at `path`; where a digest is configured, it must be `expected`. Blocks while a changed file is hashed.
+    /// Inspects `path` and compares its digest with `expected`, if given. Blocks while a changed file is hashed.
     pub fn look(&mut self, path: &Path, expected: Option<Sha256>) -> State {
         match self.inspect(path, expected) {
             Ok(state) => state,
@@ -133,10 +133,10 @@ impl Inspector {
     }
 }
 
-/// Bytes of a file that tell what kind of program it is.
+/// Number of leading bytes needed to identify the format and architecture.
 const HEAD: usize = 20;
 
-/// e_machine of this machine; `None` where we do not know it, and then refuse nothing but what is foreign.
+/// ELF `e_machine` value of this host, or `None` on an unsupported architecture, where no ELF file matches.
 const NATIVE: Option<u16> = if cfg!(target_arch = "x86_64") {
     Some(62)
 } else if cfg!(target_arch = "aarch64") {
@@ -147,7 +147,7 @@ const NATIVE: Option<u16> = if cfg!(target_arch = "x86_64") {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Program {
-    /// With its e_machine.
+    /// An ELF file with its `e_machine` value.
     Elf(u16),
     Script,
     Unknown,
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_the_states_apart() {
+    fn inspector_classifies_missing_invalid_and_runnable_binaries() {
         let mut inspector = Inspector::default();
         assert_eq!(inspector.look(Path::new("/nowhere"), None), State::Missing);
         assert_eq!(inspector.look(Path::new("/"), None), State::NotAFile("a directory"));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_is_compared_and_follows_a_change() {
+    fn digest_is_verified_and_recomputed_when_the_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         let mut inspector = Inspector::default();

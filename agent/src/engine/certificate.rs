@@ -1,6 +1,6 @@
-//! This node's certificate, by which the forest's other servers know its own, and they encrypt what they tell each other.
-//! Its key is made here and goes nowhere. It is renewed long before it ends, and servers read the next one without
-//! closing a route.
+//! The node's TLS certificate, with which the forest's servers authenticate each other and encrypt their routes. The
+//! private key is generated here and never leaves the node. The certificate is renewed well before it expires, and
+//! servers reload it without closing any route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -23,23 +23,23 @@ use crate::node::Place;
 use crate::settings::{EngineKind, Settings};
 use crate::state::{File, Kept, StateFile};
 
-/// Names of what servers read, in runtime_dir.
+/// Names of the PEM files in `runtime_dir` that the servers read.
 const OWN: &str = "routes.pem";
 const AUTHORITY: &str = "routes-ca.pem";
 
-/// Where the certificate lies, with its key, for whoever shows it.
+/// Returns the path of the PEM file that holds the certificate and its key.
 pub fn file(settings: &Settings) -> PathBuf {
     settings.runtime_dir.join(OWN)
 }
 
-/// What is kept of it.
+/// The persisted certificate, with its key and metadata.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// Who made it.
+    /// Fingerprint of the issuing CA.
     authority: String,
-    /// Where this node is.
+    /// The node's address.
     address: IpAddr,
-    /// Where else clients from outside may find it.
+    /// Additional addresses at which external clients may reach the node.
     more: Vec<IpAddr>,
     #[serde(flatten)]
     term: Term,
@@ -52,7 +52,7 @@ impl Kept for Held {
     const FILE: File = File::Certificate;
 }
 
-/// A secret as it stands in a file that only its owner reads.
+/// Serializes a secret in plain text, for a file that only its owner can read.
 mod exposed {
     use forest_core::secret::Secret;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -66,25 +66,25 @@ mod exposed {
     }
 }
 
-/// What a server reads of it.
+/// TLS files for a server, each as a path and its contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     /// Certificate and key, in one file.
     pub own: (PathBuf, Secret),
-    /// Certificates of those whose it takes.
+    /// Certificates of the trusted CAs.
     pub authority: (PathBuf, Secret),
-    /// What is told from what was read before: another certificate, or fewer that are taken.
+    /// Value that changes when a server must reload: on a new certificate, or when an old CA is no longer trusted.
     pub digest: String,
 }
 
 impl Tls {
-    /// Both files.
+    /// Returns the path and contents of both files.
     pub fn files(&self) -> Vec<(PathBuf, Secret)> {
         vec![self.own.clone(), self.authority.clone()]
     }
 }
 
-/// Who has the certificate, for all servers of this node.
+/// Issues and caches the certificate that all servers on this node share.
 #[derive(Clone)]
 pub struct Certificates {
     settings: Arc<Settings>,
@@ -92,27 +92,29 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// For this node.
+    /// Creates an empty cache. The persisted certificate is loaded on first use.
     pub fn new(settings: Arc<Settings>) -> Self {
         Self { settings, held: Arc::default() }
     }
 
-    /// What servers of this node at `address` are to read; `None` where the forest has no authority, or this node a
-    /// NimsForest, whose routes know no encryption. Where none is good any more the next is made, and nothing written.
+    /// Returns the TLS files for this node's servers at `address`. Returns `None` if the forest has no CA or the engine
+    /// is NimsForest, whose routes do not support TLS. Issues a new certificate if the current one is no longer
+    /// suitable, but writes nothing to disk.
     ///
     /// # Errors
-    /// `secrets_missing` where the authority is damaged.
+    /// Fails with `secrets_missing` if the CA is damaged.
     pub fn current(&self, record: &Record, address: Address) -> Result<Option<Tls>, Fault> {
         self.valid_at(record, address, None)
     }
 
-    /// The same, good at every address of this node that clients may come to.
+    /// Returns the TLS files like `current`, with a certificate that covers every address at which clients may reach
+    /// this node.
     pub fn for_clients(&self, record: &Record, place: &Place) -> Result<Option<Tls>, Fault> {
         let more = place.sends_from.iter().map(|address| address.ip()).filter(|ip| *ip != place.address.ip());
         self.valid_at(record, place.address, Some(more.take(MOST_ADDRESSES).collect()))
     }
 
-    /// What /health says of it.
+    /// Returns the certificate details for `/health`.
     pub fn report(&self) -> Option<CertificateReport> {
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.as_ref().map(|held| CertificateReport {
@@ -122,7 +124,8 @@ impl Certificates {
         })
     }
 
-    /// `more`: where else it has to be good; `None`: what the last one said stays.
+    /// Returns the TLS files for `address` and the additional addresses `more`. With `None`, the previous certificate's
+    /// additional addresses are kept.
     fn valid_at(
         &self,
         record: &Record,
@@ -137,7 +140,7 @@ impl Certificates {
         let is_good = |held: &Held| {
             let fits = held.authority == trust.issuer.fingerprint() && held.address == address.ip();
             let is_known = |ip: &IpAddr| held.more.contains(ip);
-            // One that lasts for longer than is wanted by now is not waited for.
+            // Replace the certificate at once if its lifetime exceeds the configured one.
             let is_short = held.term.lasts().unsigned_abs() <= self.settings.certificate_lifetime;
             fits && is_short && more.iter().flatten().all(is_known) && !held.term.is_due(now)
         };
@@ -155,7 +158,7 @@ impl Certificates {
         Ok(Some(tls))
     }
 
-    /// Writes down which one there is, for later lives.
+    /// Persists the current certificate for later runs of the agent.
     pub fn keep(&self) -> Result<(), Fault> {
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
         held.map_or(Ok(()), |held| StateFile::new(&self.settings).write(&held))
@@ -168,7 +171,7 @@ impl Certificates {
         more: Vec<IpAddr>,
         now: Timestamp,
     ) -> Result<Held, Fault> {
-        // Its own servers know each other by loopback.
+        // The servers on one node connect to each other over loopback.
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let addresses: Vec<_> = [address].into_iter().chain(loopback).chain(more.iter().copied()).collect();
         let (forest, node) = (&self.settings.forest, &self.settings.node);
@@ -186,7 +189,8 @@ impl Certificates {
 
     fn tls(&self, trust: Trust<'_>, held: &Held) -> Tls {
         let at = |name: &str| self.settings.runtime_dir.join(name);
-        // That there is a next one need not be read before the server starts anew; that one of before is none any more has to.
+        // The digest covers the previous CA but not the next one. Trusting the next CA can wait for a restart, whereas
+        // dropping the previous one requires a reload.
         let before =
             trust.before.map(|before| format!(" beside {}", before.fingerprint())).unwrap_or_default();
         Tls {
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_kept_until_its_time_has_come_or_what_it_says_is_true_no_more() {
+    fn certificate_is_reused_until_renewal_is_due_or_the_address_or_ca_changes() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state::tests::settings(dir.path()));
         let authority = || Authority::generate(&settings.forest, Timestamp::now()).unwrap();
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_for_clients_is_good_at_all_addresses_and_serves_routes_too() {
+    fn certificate_for_clients_covers_all_addresses_and_is_reused_for_routes() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state::tests::settings(dir.path()));
         let record = record(&Authority::generate(&settings.forest, Timestamp::now()).unwrap());
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_authority_goes_in_steps_that_get_on() {
+    fn ca_rotation_trusts_both_then_reissues_then_drops_the_old_ca() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state::tests::settings(dir.path()));
         let [old, new] = [1, 2].map(|_| Authority::generate(&settings.forest, Timestamp::now()).unwrap());

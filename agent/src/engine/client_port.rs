@@ -1,5 +1,5 @@
-//! At which port a server takes clients, where its /varz does not tell. One that chooses the port itself says 0 there for as
-//! long as it runs, if anybody at all has asked before it had chosen.
+//! Finds a server's client port when `/varz` does not report it. A server that picks a random port reports 0 for as
+//! long as it runs if `/varz` was requested before it had picked one.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use tokio::time::timeout;
 use crate::engine::ports;
 use crate::jetstream::monitor::dialable;
 
-/// A greeting is far shorter.
+/// Read limit in bytes, far more than an `INFO` line needs.
 const MOST: u64 = 64 << 10;
 
-/// That of the server `name`, which runs as the process `pid` or as one that this has started; `monitor` is known to be
-/// another's. Takes as long as `deadline` where anything listens there that does not speak first.
+/// Returns the client port of the server `name`, which runs as the process `pid` or one of its children. The port
+/// `monitor` is skipped. The call takes the full `deadline` if one of the process's ports sends no greeting.
 pub async fn of_process(pid: u32, name: &str, monitor: u16, deadline: Duration) -> Option<u16> {
     let listens = tokio::task::spawn_blocking(move || ports::of_process(pid)).await.ok()?;
     let others = listens.into_iter().filter(|at| at.port() != monitor);
@@ -28,12 +28,13 @@ pub async fn of_process(pid: u32, name: &str, monitor: u16, deadline: Duration) 
     join_all(greeted).await.into_iter().flatten().next()
 }
 
-/// Does the server `name` take clients at `at`?
+/// Returns whether the server `name` accepts clients at `at`.
 pub async fn greets(at: SocketAddr, name: &str, deadline: Duration) -> bool {
     timeout(deadline, greets_clients(dialable(at), name)).await.ok().flatten().is_some()
 }
 
-/// To other servers it says no `client_id`.
+/// Reads the `INFO` line at `at` and checks that it is the client greeting of `name`. A greeting to other servers has
+/// no `client_id`.
 async fn greets_clients(at: SocketAddr, name: &str) -> Option<()> {
     let mut line = String::new();
     let stream = TcpStream::connect(at).await.ok()?;

@@ -1,5 +1,5 @@
-//! What the engine is given beside what it needs to run at all, gathered: variables of agent.yaml, of a file and of the
-//! forest's secrets, arguments, and where its files are.
+//! Launch options of the engine: extra arguments, the location of its files, and environment variables from
+//! `agent.yaml`, the env file and the forest's secrets.
 
 use std::path::PathBuf;
 
@@ -13,20 +13,20 @@ use crate::fault::Fault;
 use crate::files::private_text;
 use crate::settings::Settings;
 
-/// No file of variables is larger, in bytes.
+/// Maximum size of the env file, in bytes.
 const MOST: usize = 64 << 10;
-/// By which NimsForest finds all its other files.
+/// NimsForest's main config file, through which it finds its other files.
 const FOREST_YAML: &str = "forest.yaml";
 
-/// Where the engine's files are put.
+/// Returns the directory that holds the engine's files.
 pub fn dir(settings: &Settings) -> PathBuf {
     settings.state_dir.join("files")
 }
 
-/// `command` with everything that people give to the engine.
+/// Adds the configured arguments, environment variables and files to `command`.
 ///
 /// # Errors
-/// `engine_env` where a variable cannot be told.
+/// Fails with `engine_env` if a variable cannot be resolved.
 pub fn give(command: Command, settings: &Settings, secrets: Option<&Secrets>) -> Result<Command, Fault> {
     let given = &settings.engine.gifts;
     let reads = given.files.iter().map(|file| file.sha256).collect();
@@ -37,10 +37,12 @@ pub fn give(command: Command, settings: &Settings, secrets: Option<&Secrets>) ->
     })
 }
 
-/// The variables, each once: what agent.yaml says goes before its file, and that before the forest's secrets.
+/// Returns the engine's environment variables without duplicates. `agent.yaml` overrides the env file, which overrides
+/// the forest's secrets.
 ///
 /// # Errors
-/// `engine_env` where one cannot be told.
+/// Fails with `engine_env` if a named secret is missing, or the env file is unreadable, invalid or accessible to
+/// others.
 pub fn variables(settings: &Settings, secrets: Option<&Secrets>) -> Result<Vec<(String, Secret)>, Fault> {
     let given = &settings.engine.gifts;
     let mut all: Vec<(String, Secret)> = Vec::new();
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearer_word_counts_and_nothing_is_for_eyes() {
+    fn env_overrides_env_file_and_secrets_and_errors_hide_values() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
         let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];

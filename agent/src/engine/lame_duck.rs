@@ -1,7 +1,8 @@
-//! A nats-server's lame duck, cut short: it hands on what it leads, and then ends at once.
+//! Shortened lame duck shutdown: the server transfers its leaderships and is then stopped immediately.
 //!
-//! By itself it would let its clients go one a second, for half a minute. All that time the streams that only it has are
-//! away: JetStream ends as soon as its leaders are handed on (measured: 2.12.8, 2.15.1).
+//! On its own the server would disconnect one client per second for half a minute. Streams with no other replica would
+//! be unavailable for all that time, because JetStream shuts down as soon as leadership has been transferred (measured
+//! on 2.12.8 and 2.15.1).
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,21 +12,22 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::said::Since;
 
-/// A large store takes its time to be closed; then the server may be ended.
+/// Maximum wait for the server to exit. Closing a large store takes time.
 const PATIENCE: Duration = Duration::from_secs(45);
 const PAUSE: Duration = Duration::from_millis(50);
-/// A server that still starts takes the signal and forgets it (measured on 2.15.1), so it is told again.
+/// Interval for resending the signal. A server that is still starting ignores it (measured on 2.15.1).
 const AGAIN: Duration = Duration::from_millis(500);
-/// By this it shows that it heard.
+/// Log line that confirms receipt of the signal.
 const SHOWS: &str = "Entering lame duck mode";
-/// A second later, where it led something, it closes its store, and says both.
+/// Log lines at the start and end of closing the store. A server that was a leader starts closing it a second later.
 const CLOSES: &str = "Initiating JetStream Shutdown";
 const CLOSED: &str = "JetStream Shutdown\n";
 /// Maximum wait for those lines. They never appear if JetStream is disabled or the log is on a full disk.
 const HANDED_ON: Duration = Duration::from_millis(1500);
 
-/// Signals the server `pid`, whose log is `log`, until it shows that it heard, ends it once it leads nothing any more, and
-/// waits for that end; `false`: it lives on, or could not be signalled.
+/// Puts the server `pid` into lame duck mode, resending the signal until `log` confirms it. Stops the server once it
+/// has transferred its leaderships, and waits for it to exit. Returns `false` if it is still running or could not be
+/// signalled.
 pub async fn retire(pid: u32, log: &Path) -> bool {
     let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         return false;
@@ -34,9 +36,9 @@ pub async fn retire(pid: u32, log: &Path) -> bool {
     let (mut told, mut shown, mut ends) = (None::<Instant>, None::<Instant>, false);
     while begun.elapsed() < PATIENCE {
         match state(pid) {
-            // A zombie has ended: only its parent has not looked yet.
+            // A zombie has exited and only remains to be reaped.
             None | Some('Z' | 'X') => return true,
-            // Stopped by a signal: it hears no other but KILL.
+            // A stopped process does not react to any termination signal except SIGKILL.
             Some('T') => return false,
             Some(_) => {}
         }
@@ -46,7 +48,7 @@ pub async fn retire(pid: u32, log: &Path) -> bool {
         }
         let signal = match shown {
             None if told.is_none_or(|told| told.elapsed() >= AGAIN) => Some(Signal::USR2),
-            // A lame duck is deaf to TERM.
+            // A server in lame duck mode ignores SIGTERM.
             Some(shown) if !ends && has_handed_on(&said, shown.elapsed()) => Some(Signal::INT),
             _ => None,
         };
@@ -63,12 +65,14 @@ pub async fn retire(pid: u32, log: &Path) -> bool {
     false
 }
 
-/// Has a lame duck that `said` this handed on what it led, so long after it began?
+/// Returns whether the server has transferred its leaderships, given its log output `said` and the time spent in lame
+/// duck mode.
 fn has_handed_on(said: &str, lasts: Duration) -> bool {
     said.contains(CLOSED) || (lasts >= HANDED_ON && !said.contains(CLOSES))
 }
 
-/// Asks the process `pid` to end at once. One that is no child of the agent's supervisors: those kill what does not end.
+/// Sends SIGTERM to the process `pid`. This is for processes that no supervisor manages. A supervisor would also kill a
+/// process that does not exit.
 pub fn end(pid: u32) {
     if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
         && let Err(err) = kill_process(target, Signal::TERM)
@@ -77,12 +81,12 @@ pub fn end(pid: u32) {
     }
 }
 
-/// Does the process `pid` run?
+/// Returns whether the process `pid` exists and is not a zombie.
 pub fn lives(pid: u32) -> bool {
     !matches!(state(pid), None | Some('Z' | 'X'))
 }
 
-/// The letter of its state; `None` once it is gone.
+/// Returns the state letter of the process from `/proc`, or `None` if it no longer exists.
 fn state(pid: u32) -> Option<char> {
     stat(pid).ok().map(|stat| stat.state)
 }

@@ -1,8 +1,8 @@
-//! How much JetStream may store: derived from the machine once, then kept.
+//! JetStream storage limits: derived once from the host's resources and then persisted.
 //!
-//! The limits are frozen in `state_dir/limits.json`: a nats-server refuses a whole reload in which they are lower, an old
-//! one also where they are higher, and the new peers with it. So those of a running server are what it says itself,
-//! whatever became of the file.
+//! The limits are fixed in `state_dir/limits.json`, because nats-server rejects an entire reload that lowers them,
+//! including any new routes in it. Old versions also reject an increase. For a running server, the limits that it
+//! reports therefore take precedence over the file.
 
 use std::path::Path;
 
@@ -18,8 +18,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 impl Limits {
-    /// What a machine with `memory` bytes of RAM and `disk` bytes free below the store can give: a quarter of
-    /// the one, three quarters of the other, in whole MiB, within bounds that keep both usable.
+    /// Derives the limits from `memory` bytes of RAM and `disk` bytes available to the store: a quarter of the memory
+    /// and three quarters of the disk, in whole MiB. Each is at least 32 MiB. The maximums are 4 GiB and 1024 GiB.
     pub fn derive(memory: u64, disk: u64) -> Self {
         let whole = |bytes: u64| bytes / MIB * MIB;
         Self {
@@ -28,32 +28,32 @@ impl Limits {
         }
     }
 
-    /// The kept limits; `None`: there are none, or they were damaged and nobody can tell what they said.
+    /// Returns the persisted limits, or `None` if the file is missing or damaged.
     ///
     /// # Errors
-    /// [`Reason::StateDir`] where limits.json cannot be read.
+    /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read.
     pub fn kept(settings: &Settings) -> Result<Option<Self>, Fault> {
         StateFile::new(settings).look()
     }
 
-    /// The kept limits, or new ones for this machine, which nobody has kept yet. Writes nothing.
+    /// Returns the persisted limits, or derives new ones for this host. Writes nothing.
     ///
     /// # Errors
-    /// [`Reason::DataDir`] where the space below `engine.data_dir` cannot be told, [`Reason::StateDir`] where
-    /// limits.json cannot be read.
+    /// Fails with [`Reason::DataDir`] if the space in `engine.data_dir` cannot be measured, and with
+    /// [`Reason::StateDir`] if `limits.json` cannot be read.
     pub fn kept_or_derived(settings: &Settings) -> Result<Self, Fault> {
         let dir = &settings.engine.data_dir;
         match Self::kept(settings)? {
             Some(kept) => Ok(kept),
-            // What the streams take is theirs already.
+            // Space that streams already occupy is available to them too.
             None => Ok(Self::derive(memory(), free_space(dir)?.saturating_add(store::size(dir)?))),
         }
     }
 
-    /// Keeps these limits, those that the engine is started with, unless there are kept ones already.
+    /// Persists these limits, with which the engine is started, unless limits are already persisted.
     ///
     /// # Errors
-    /// [`Reason::StateDir`] where limits.json can be neither read nor written.
+    /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read or written.
     pub fn freeze(self, settings: &Settings) -> Result<(), Fault> {
         if Self::kept(settings)?.is_some() { Ok(()) } else { StateFile::new(settings).write(&self) }
     }
@@ -68,7 +68,7 @@ fn memory() -> u64 {
     info.totalram.saturating_mul(u64::from(info.mem_unit))
 }
 
-/// Bytes free where `data_dir` lies.
+/// Returns the free bytes on the file system of `data_dir`.
 pub fn free_space(data_dir: &Path) -> Result<u64, Fault> {
     let stat = rustix::fs::statvfs(data_dir).map_err(|err| {
         let message = format!("cannot tell the free space of {}: {err}", data_dir.display());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_frozen_as_the_engine_was_given_them() {
+    fn first_persisted_limits_are_kept_unless_the_file_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path());
         let kept_or_derived = || Limits::kept_or_derived(&settings).unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_measured_is_named() {
+    fn error_names_the_directory_that_cannot_be_measured() {
         let fault = Limits::kept_or_derived(&settings(Path::new("/nowhere"))).unwrap_err();
         assert_eq!(fault.reason, Reason::DataDir);
         assert!(fault.message.contains("/nowhere"), "{fault}");

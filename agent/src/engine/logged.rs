@@ -1,19 +1,19 @@
-//! The servers that a log tells of. Its engine may have flooded it: it is searched piece by piece, and no line is looked at
-//! but those that name a version.
+//! Extracts server versions from a log. The log may be very large, so it is searched in chunks and only lines with a
+//! version are parsed.
 
 use std::io::{self, BufRead, Read as _};
 
 use forest_core::version::Version;
 use memchr::memmem;
 
-/// How a server says what it is: `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
+/// Marker of the version line, as in `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
 const MARK: &str = "  Version:  ";
-/// So many bytes are searched at once, and the rest of their last line.
+/// Chunk size in bytes. Each chunk is extended to the end of its last line.
 const PIECE: u64 = 64 << 10;
-/// No line with a version in it is longer.
+/// Maximum length of a version line, in bytes.
 const LINE: u64 = 200;
 
-/// Each with the time of its start as it is written there; as far as `log` can be read.
+/// Returns the timestamp text and the version of each server start in `log`. A read error ends the search.
 pub(super) fn servers(mut log: impl BufRead) -> Vec<(String, Version)> {
     let (mut servers, mut piece) = (Vec::new(), Vec::new());
     while next_piece(&mut log, &mut piece).is_ok() && !piece.is_empty() {
@@ -28,7 +28,7 @@ fn next_piece(log: &mut impl BufRead, piece: &mut Vec<u8>) -> io::Result<()> {
     log.take(LINE).read_until(b'\n', piece).map(drop)
 }
 
-/// That of the line whose mark is `at` this place.
+/// Parses the timestamp text and the version from the line whose marker is at the offset `at`.
 fn server(piece: &[u8], at: usize) -> Option<(String, Version)> {
     let start = memchr::memrchr(b'\n', &piece[..at]).map_or(0, |newline| newline + 1);
     let end = memchr::memchr(b'\n', &piece[at..]).map_or(piece.len(), |length| at + length);
@@ -45,7 +45,7 @@ mod tests {
     const SAID: &str = "[7] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1";
 
     #[test]
-    fn a_server_is_found_wherever_a_piece_ends() {
+    fn version_line_is_found_at_any_chunk_boundary() {
         let server = ("2026/11/22 20:16:55.000000 [INF] ".to_owned(), Version::new(2, 15, 1));
         let rest = format!("\n{SAID}\n  Version:  none\n{SAID}");
         for before in PIECE - LINE..PIECE + 2 * LINE {

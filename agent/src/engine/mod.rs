@@ -1,10 +1,13 @@
-//! The engine: the child with the NATS server in it, nats-server itself or NimsForest.
+//! The engine: the child process that contains the NATS server, either nats-server itself or NimsForest.
 //!
-//! What is here: how the child is started ([`nats_server`], [`nimsforest`]), where its executable comes
-//! from ([`binary`], [`download`]), what its store is ([`store`]) and whether it may serve it ([`writer`]), by which
-//! credentials it dials the others ([`routes`]), by which [`certificate`] they know it, how it answers ([`probe`]) and what its last words mean
-//! ([`diagnose`], [`ports`]). Running it is the supervisor's work; when, is the driver's. Nothing here deletes
-//! data, and nothing here touches the share.
+//! This module covers:
+//!
+//! - the command line ([`nats_server`], [`nimsforest`]) and the binary ([`binary`], [`download`])
+//! - the kind of store on disk ([`store`]) and the downgrade guard ([`writer`])
+//! - route credentials ([`routes`]) and the node's [`certificate`]
+//! - health probes ([`probe`]) and the diagnosis of exits ([`diagnose`], [`ports`])
+//!
+//! The supervisor runs the process, and the reconciler decides when. Nothing here deletes data or accesses the share.
 
 pub mod behind;
 pub mod binary;

@@ -1,8 +1,8 @@
-//! nats-server's configuration. Pure: values in, and a text only when it is written.
+//! Renders the nats-server configuration from typed values. This module does no I/O.
 //!
-//! Every string is quoted so that no value can end its string, whatever a path is made of: printable ASCII stands
-//! for itself, every other byte, quotes and backslashes among them, as an escape that both quotes and reads back
-//! as that byte. nats-server expands `$` only outside of quotes.
+//! Every string is quoted, so that no value can break out of its string, whatever bytes a path contains. Printable
+//! ASCII is written as is. Quotes, backslashes and all other bytes are written as hex escapes, which nats-server reads
+//! back as the same byte. nats-server expands `$` only outside quotes.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -17,102 +17,104 @@ use crate::engine::nats_server::DOOR;
 use crate::jetstream::api::{TAG, node_tag};
 use crate::node::Limits;
 
-/// What the configuration is made of.
+/// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct NatsConfig<'a> {
     pub name: &'a str,
     pub role: Role<'a>,
-    /// Where clients connect.
+    /// Listen address for clients.
     pub client: SocketAddr,
-    /// JetStream's directory; nats-server makes `jetstream` in it.
+    /// JetStream's store directory. nats-server creates `jetstream` inside it.
     pub store_dir: &'a Path,
     pub limits: Limits,
-    /// The cluster; `None`: a standalone server.
+    /// Cluster settings, or `None` for a standalone server.
     pub cluster: Option<Cluster<'a>>,
 }
 
-/// What a server is to the forest.
+/// Role of a server in the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role<'a> {
-    /// A node's engine, tagged as a place for streams.
+    /// A node's engine, tagged for stream placement.
     Engine {
         monitor: SocketAddr,
-        /// Is it a place for streams? One that leaves has no tag any more, and gets no new ones.
+        /// Whether new streams may be placed here. A leaving node loses its placement tag.
         takes_streams: bool,
-        /// Does it read a `cluster::door`'s file?
+        /// Whether the config includes the client gate file, which controls whether clients are admitted.
         has_door: bool,
     },
-    /// A vote in the meta group, and no place for streams.
+    /// The witness, which votes in the meta group but holds no streams.
     Witness,
-    /// No JetStream at all: it carries orders.
+    /// The admin server, which has no JetStream and only relays administrative requests.
     Companion,
-    /// No JetStream either: it takes clients from outside, these alone, and shows them this certificate.
+    /// The ingress server, which has no JetStream. It accepts only these external users and presents this certificate.
     Front { users: &'a [User], tls: &'a Tls },
 }
 
-/// By what a server dials.
+/// Credentials with which a server connects to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dial<'a> {
     /// User and password.
     pub credentials: &'a Credentials,
-    /// Ends the URL: another one makes it another URL.
+    /// Suffix of the route URL. A different suffix makes the server treat the URL as new.
     pub mark: &'static str,
 }
 
-/// How a server is part of its cluster.
+/// Cluster settings of a server.
 #[derive(Debug, Clone, Copy)]
 pub struct Cluster<'a> {
-    /// The cluster's name: the forest's.
+    /// The cluster name, which is the forest's name.
     pub name: &'a str,
-    /// Where routes come in.
+    /// Listen address for routes.
     pub listen: SocketAddr,
-    /// The address that others are told.
+    /// Route address that is advertised to peers.
     pub advertise: SocketAddr,
-    /// Where the servers of the forest take routes, this one's own address too.
+    /// Route addresses of all servers in the forest, including this one.
     pub routes: &'a [SocketAddr],
-    /// How many voters it is to expect at least, should its store be empty: as many as it lists URLs.
+    /// Minimum number of voters that the server should expect if its store is empty. The server derives that number
+    /// from the number of route URLs.
     pub expects: usize,
-    /// By what it takes routes; `None`: it takes anybody, as NimsForest does.
+    /// Credentials required of incoming routes. With `None`, any route is accepted, as in NimsForest.
     pub route: Option<&'a Credentials>,
-    /// By what it dials them, each of these in turn; none: as nobody.
+    /// Credentials for outgoing routes, with one URL per entry and peer. If empty, routes connect anonymously.
     pub dial: &'a [Dial<'a>],
-    /// The user of the system account.
+    /// Credentials of the system account user.
     pub sys: &'a Credentials,
-    /// By what it encrypts its routes; `None`: it does not.
+    /// TLS files for routes, or `None` for unencrypted routes.
     pub tls: Option<&'a Tls>,
 }
 
-/// What a server reads. Its routes stand apart, for it treats them one by one. It holds passwords, and has no `Debug`.
+/// A rendered configuration. The routes are kept separately, because a server handles each one individually on reload.
+/// The type has no `Debug`, because it contains passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Config {
-    /// All but the routes: what is before them, and behind them.
+    /// The text before and after the route list.
     pub(crate) rest: (String, String),
-    /// In their order.
+    /// The routes, in the order in which they are listed.
     pub routes: Vec<Route>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Route {
     pub to: SocketAddr,
-    /// Its URL, with user and password.
+    /// The route URL, including user and password.
     pub url: String,
 }
 
 impl Config {
-    /// As it is written.
+    /// Returns the full text of the config file.
     pub fn text(&self) -> String {
         let (before, after) = &self.rest;
         let route = |route: &Route| format!("    {}\n", quote(route.url.as_bytes()));
         [before.clone(), self.routes.iter().map(route).collect(), after.clone()].concat()
     }
 
-    /// The same without the routes.
+    /// Returns the text of the config file without the routes.
     pub fn rest(&self) -> String {
         [&*self.rest.0, &self.rest.1].concat()
     }
 }
 
-/// A text without any routes.
+/// Wraps a text that has no routes.
 impl From<String> for Config {
     fn from(text: String) -> Self {
         Self { rest: (text, String::new()), routes: Vec::new() }
@@ -120,7 +122,7 @@ impl From<String> for Config {
 }
 
 impl NatsConfig<'_> {
-    /// The configuration; the same for the same values.
+    /// Renders the configuration. The output is deterministic.
     pub fn render(&self) -> Config {
         let mut text = Text::default();
         text.comment("written by forest-agent; changes are overwritten");
@@ -141,7 +143,7 @@ impl NatsConfig<'_> {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
                 block.value("max_memory_store", &self.limits.max_memory.to_string());
                 block.value("max_file_store", &self.limits.max_file.to_string());
-                // NimsForest has no tags: beside it, streams would find no place.
+                // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.
                 if self.cluster.is_some_and(|cluster| cluster.route.is_some()) {
                     block.value("unique_tag", &quote(TAG.as_bytes()));
                 }
@@ -158,7 +160,8 @@ impl NatsConfig<'_> {
             };
             text.block("cluster", |block| {
                 if is_front {
-                    // Whoever is a client of the others could not come in here, nor its own clients there.
+                    // Do not advertise client URLs. The other servers' clients cannot log in here, and external clients
+                    // cannot log in there.
                     block.value("no_advertise", "true");
                 }
                 cluster.render(block, self.client.ip());
@@ -178,7 +181,8 @@ impl Cluster<'_> {
         if let Some(route) = self.route {
             block.value("authorization", &format!("{{{}, timeout: 2}}", user(route)));
         } else if client.is_loopback() && !self.advertise.ip().is_loopback() {
-            // NimsForest's clients would be told of it, take it for their own host, and go to whatever listens there.
+            // Do not advertise a loopback address. NimsForest's clients would connect to whatever listens there on
+            // their own host.
             block.value("no_advertise", "true");
         }
         if let Some(tls) = self.tls {
@@ -202,7 +206,8 @@ impl Cluster<'_> {
             urls.into_iter().map(|url| Route { to: *to, url }).collect::<Vec<_>>()
         };
         let mut routes: Vec<_> = self.routes.iter().flat_map(urls).collect();
-        // Its own address as often as it takes, which it drops as soon as it has met itself there.
+        // Pad the list to the expected size with the server's own address. The server drops these routes once it
+        // detects that they lead to itself.
         let own = routes.iter().find(|route| route.to == self.advertise).cloned();
         let again = |(number, own): (usize, Route)| Route { url: format!("{}/{number}", own.url), ..own };
         let missing = self.expects.saturating_sub(routes.len());
@@ -218,12 +223,12 @@ fn tls_files(block: &mut Text, tls: &Tls) {
 }
 
 fn own_certificate(block: &mut Text, tls: &Tls) {
-    // Another one makes another text, which is to be read.
+    // The digest makes the config text change with the certificate, which triggers a reload.
     block.comment(&format!("certificate {}", tls.digest));
     for key in ["cert_file", "key_file"] {
         block.value(key, &path(&tls.own));
     }
-    // The other's machine may be busy.
+    // Allow a generous handshake timeout, because the other host may be busy.
     block.value("timeout", "5");
 }
 
@@ -231,7 +236,8 @@ fn path((path, _): &(PathBuf, Secret)) -> String {
     quote(path.as_os_str().as_bytes())
 }
 
-/// Who gets in from outside. There is no user beside them: nobody else has to ask this server for anything.
+/// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
+/// requests to this server.
 fn outside(text: &mut Text, users: &[User], tls: &Tls) {
     text.block("authorization", |block| {
         block.line("users: [");
@@ -272,12 +278,12 @@ fn user(credentials: &Credentials) -> String {
     format!("user: {}, password: {}", quote(user.as_bytes()), quote(password.expose().as_bytes()))
 }
 
-/// A text that grows by lines, indented by blocks.
+/// Builder for the config text that indents nested blocks.
 #[derive(Default)]
 struct Text {
     text: String,
     depth: usize,
-    /// Where the routes go.
+    /// Byte offset at which the routes are inserted.
     routes: Option<usize>,
 }
 
@@ -304,7 +310,7 @@ impl Text {
     }
 }
 
-/// `bytes` as a quoted string of nats-server's configuration.
+/// Returns `bytes` as a quoted string in nats-server's config syntax.
 pub(crate) fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::from("\"");
     for byte in bytes {

@@ -1,4 +1,4 @@
-//! nats-server: its configuration file, the test of it, and its command line.
+//! The nats-server command line, the names of its config files, and config validation.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,25 +16,27 @@ use crate::engine::program::Versions;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
-/// Name of the configuration, in runtime_dir.
+/// Name of the config file in `runtime_dir`.
 pub const FILE_NAME: &str = "nats-server.conf";
 
-/// What the configuration includes, beside it: whether clients are let in. See `cluster::door`.
+/// Name of the client gate file, which the config includes from the same directory. It controls whether clients are
+/// admitted.
 pub const DOOR: &str = "nats-server.door";
 
-/// How long `nats-server -t` may take; it answers within milliseconds unless the machine is in trouble.
+/// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Lets the program of `command` test the configuration at `path`, as the user that will run it. Nothing is started.
+/// Validates the config at `path` with `-t`, using the binary and user of `command`. No server is started.
 ///
 /// # Errors
-/// [`Reason::EngineConfigRefused`] with nats-server's own words, [`Reason::EngineMissing`] or
-/// [`Reason::EngineNotExecutable`] where it cannot be run, [`Reason::EngineUser`] where that user is missing.
-/// [`Reason::EngineUnsupported`] if the server that rejects the configuration is too old.
+/// Fails with [`Reason::EngineConfigRefused`] and nats-server's message if the config is rejected, or with
+/// [`Reason::EngineUnsupported`] if the server that rejects it is too old. Fails with [`Reason::EngineMissing`] or
+/// [`Reason::EngineNotExecutable`] if the binary cannot be run, and with [`Reason::EngineUser`] if the user does not
+/// exist or cannot reach the files.
 pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
     let binary = &command.program;
     let refused = |message| {
-        // nats-server's words may name addresses of other nodes.
+        // nats-server's message may contain addresses of other nodes.
         let fault = Fault::new(Reason::EngineConfigRefused, message);
         Err(fault.withhold(Reason::EngineConfigRefused.meaning().trim()))
     };
@@ -81,7 +83,7 @@ fn cannot_run(binary: &Path, err: &io::Error) -> Fault {
     Fault::new(reason, format!("cannot run {}: {err}", binary.display()))
 }
 
-/// How nats-server is started with the configuration at `config`; `data_dir` must exist.
+/// Returns the command that starts nats-server with the config file `config`. `data_dir` must exist.
 pub fn command(binary: &Path, config: &Path, data_dir: &Path) -> Command {
     Command::new(binary).args([OsStr::new("-c"), config.as_os_str()]).cwd(data_dir)
 }
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_missing_program_is_told_from_one_that_cannot_run() {
+    async fn config_check_distinguishes_missing_and_non_executable_binaries() {
         let config = Path::new("/dev/null");
         let fault = check_config(&Command::new("/nowhere/nats-server"), config).await.unwrap_err();
         assert_eq!(fault.reason, Reason::EngineMissing);

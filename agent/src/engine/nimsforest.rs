@@ -1,8 +1,9 @@
-//! NimsForest: how it is started, and the view of the registry that it is given.
+//! The NimsForest command line, and the local copy of the registry that NimsForest reads.
 //!
-//! It reads its registry once, takes anything unreadable for an empty one, and the first IPv6 address of the
-//! machine for its own. So it never gets the shared file but a view: always whole, made from the last good
-//! read, its own entry bearing the address by which it will know itself, and no entry that it would die of.
+//! NimsForest reads its registry once, treats an unreadable one as empty, and takes the host's first IPv6 address as
+//! its own. It therefore gets a generated view instead of the shared file. The view is always complete and is built
+//! from the last successful read. It lists this node under the address that NimsForest takes as its own, and omits
+//! entries that would crash NimsForest.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
@@ -17,20 +18,20 @@ use crate::child::Command;
 use crate::fault::Fault;
 use crate::network::kernel;
 
-/// Name of the view, in runtime_dir.
+/// File name of the registry view in `runtime_dir`.
 pub const FILE_NAME: &str = "registry.json";
 
-/// The files and directories that NimsForest is told of.
+/// Paths that are passed to NimsForest.
 #[derive(Debug, Clone, Copy)]
 pub struct Paths<'a> {
     pub binary: &'a Path,
     pub node_info: &'a Path,
     pub view: &'a Path,
-    /// Where its JetStream data goes, into `jetstream`; it must exist.
+    /// Existing directory in which NimsForest creates its `jetstream` store.
     pub data_dir: &'a Path,
 }
 
-/// How NimsForest is started.
+/// Returns the command that starts NimsForest.
 pub fn command(paths: Paths<'_>) -> Command {
     let env = [
         ("NATS_CLUSTER_NODE_INFO", paths.node_info),
@@ -41,19 +42,21 @@ pub fn command(paths: Paths<'_>) -> Command {
     env.into_iter().fold(command, |command, (name, path)| command.env(name, path))
 }
 
-/// What a lone node is to do about its cluster port.
+/// Whether a node without peers opens its cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lone {
-    /// Start alone, without the cluster port: right while nothing else makes up a quorum with it, because a lone
-    /// server that expects a cluster never elects a meta leader.
+    /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
+    /// single server that expects a cluster never elects a meta leader.
     Standalone,
-    /// Open the cluster port: `::1` is listed as a peer.
+    /// Open the cluster port, by listing `::1` as a peer.
     Listen,
 }
 
-/// The view's text for `node`, beside these others. `own` is its address in the registry, `first` the one NimsForest takes as
-/// its own (see `first_ipv6`). Peers keep their order and get one spelling; an entry with an address of this node under
-/// another id is stale and left away, or NimsForest would dial itself.
+/// Renders the registry view for `node` and its peers `others`. `own` is the node's address in the registry, and
+/// `first` is the address that NimsForest takes as its own (see `first_ipv6`).
+///
+/// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is
+/// omitted, because NimsForest would connect to itself.
 pub fn view(
     forest: &ForestId,
     node: &NodeId,
@@ -78,8 +81,8 @@ fn entry(id: &str, forest: &ForestId, ip: &str) -> Value {
     json!({ "id": id, "ip": ip, "forest_id": forest.as_str() })
 }
 
-/// The address NimsForest takes as its own: of the machine's addresses, in the kernel's order, the first IPv6 one
-/// that is not loopback. Link-local ones count.
+/// Returns the address that NimsForest takes as its own: the first IPv6 address in the kernel's order that is not
+/// loopback. Link-local addresses count.
 pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Addr> {
     addresses.into_iter().find_map(|ip| match ip {
         IpAddr::V6(ip) if !ip.is_loopback() => Some(ip),
@@ -87,10 +90,10 @@ pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Add
     })
 }
 
-/// `first_ipv6` of this machine.
+/// Returns `first_ipv6` of this host's addresses.
 ///
 /// # Errors
-/// [`Reason::NimsforestNoAddress`] where there is none or the interfaces cannot be listed.
+/// Fails with [`Reason::NimsforestNoAddress`] if there is no such address or the interfaces cannot be listed.
 pub fn own_ipv6() -> Result<Ipv6Addr, Fault> {
     let no_address = |message: String| Fault::new(Reason::NimsforestNoAddress, message);
     let addresses = kernel::addresses()
@@ -130,20 +133,20 @@ mod tests {
     }
 
     #[test]
-    fn own_entry_bears_the_first_address_and_peers_one_spelling() {
+    fn view_lists_this_node_under_its_first_ipv6_and_normalizes_peer_addresses() {
         let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")], Lone::Listen);
         let wanted = [("grove-node-1", FIRST), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
         assert_eq!(view, pairs(&wanted));
     }
 
     #[test]
-    fn a_lone_node_lists_loopback_only_to_listen() {
+    fn single_node_view_lists_loopback_only_to_open_the_cluster_port() {
         assert_eq!(view_of(&[], Lone::Standalone), pairs(&[("grove-node-1", FIRST)]));
         assert_eq!(view_of(&[], Lone::Listen), pairs(&[("grove-node-1", FIRST), ("loopback", "::1")]));
     }
 
     #[test]
-    fn it_is_not_to_dial_itself() {
+    fn view_omits_stale_entries_with_an_address_of_this_node() {
         let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST)], Lone::Standalone);
         assert_eq!(view, pairs(&[("grove-node-1", FIRST)]));
     }

@@ -1,7 +1,9 @@
-//! The nats-server that stands in NimsForest's place on the same store: which process is one, and which program may be.
+//! The standby server: a nats-server that runs on NimsForest's store while NimsForest is not running. This module
+//! identifies such a process and checks whether a binary is suitable.
 //!
-//! It has to be of the minor version that NimsForest has inside: beside others NimsForest does not start again. That
-//! version stands in NimsForest's file; where it does not, what a running one says is remembered.
+//! The binary must have the same minor version as the server embedded in NimsForest, because NimsForest cannot restart
+//! in a cluster with other versions. The embedded version is read from the NimsForest binary. If that fails, the
+//! version that a running NimsForest reported is used.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,10 +18,11 @@ use crate::fault::Fault;
 use crate::settings::{EngineKind, Settings};
 use crate::state::{File, Kept, StateFile};
 
-/// A process in the midst of an exec has no arguments for a moment.
+/// Attempts to read a command line, which is briefly empty during an exec.
 const EXEC_LOOKS: u32 = 1000;
 
-/// What the engine's process `pid` is; `None`: it is in the midst of an exec, ask again. Reads /proc.
+/// Returns the kind of the engine process `pid`, read from `/proc`. Returns `None` during an exec, and the caller
+/// should then retry.
 pub fn kind_of(settings: &Settings, pid: u32) -> Option<EngineKind> {
     if settings.engine.kind == EngineKind::NatsServer {
         return Some(EngineKind::NatsServer);
@@ -42,11 +45,12 @@ fn kind_by(config: &Path, arguments: impl Fn() -> Vec<u8>, lives: impl Fn() -> b
         let is_plain = line.split(|byte| *byte == 0).any(|arg| arg == config);
         return Some(if is_plain { EngineKind::NatsServer } else { EngineKind::Nimsforest });
     }
-    // On a busy machine an exec outlasts any number of looks, and a guess would stand for the process's life.
+    // Do not guess for a live process. On a busy host an exec can outlast any number of attempts, and a wrong result
+    // would be cached until the process exits.
     (!lives()).then_some(EngineKind::NatsServer)
 }
 
-/// The version of the NATS server inside NimsForest's file.
+/// Determines the version of the NATS server embedded in the NimsForest binary.
 #[derive(Debug, Clone)]
 pub struct Inside {
     binary: PathBuf,
@@ -54,11 +58,11 @@ pub struct Inside {
     versions: Versions,
 }
 
-/// What a NimsForest said while it ran.
+/// Persisted version that a running NimsForest reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heard {
     version: Version,
-    /// Of which file: a changed one has another.
+    /// Identity of the binary that the version belongs to (inode, size and ctime).
     file: String,
 }
 
@@ -67,7 +71,7 @@ impl Kept for Heard {
 }
 
 impl Inside {
-    /// Of this node's.
+    /// Creates the lookup for this node's NimsForest binary.
     pub fn new(settings: &Settings, versions: &Versions) -> Self {
         Self {
             binary: settings.engine.binary.clone(),
@@ -76,29 +80,31 @@ impl Inside {
         }
     }
 
-    /// Remembers what the running NimsForest says.
+    /// Persists the version that the running NimsForest reports.
     pub fn heard(&self, version: Version) -> Result<(), Fault> {
         let Some(file) = identity(&self.binary) else { return Ok(()) };
         self.note.write(&Heard { version, file })
     }
 
-    /// The version; `None`: nobody can tell before it has run. Blocks.
+    /// Returns the embedded version, or `None` if it is unknown until NimsForest has run. This call blocks.
     pub fn version(&self) -> Option<Version> {
         let told = self.versions.of(&self.binary, EngineKind::Nimsforest).unwrap_or_default();
         let heard = || self.note.read().filter(|heard| identity(&self.binary).as_ref() == Some(&heard.file));
         told.or_else(|| heard().map(|heard| heard.version))
     }
 
-    /// May the nats-server `program` stand in NimsForest's place, and beside it? What tells no version may. Blocks.
+    /// Checks that the nats-server `program` is suitable as a standby server. An unknown version passes. This call
+    /// blocks.
     ///
     /// # Errors
-    /// `nimsforest_no_server`, naming both versions; `engine_not_executable` where it does not answer.
-    /// `engine_unsupported` if NimsForest embeds a server that is too old.
+    /// Fails with `nimsforest_no_server` if the minor versions differ, with `engine_not_executable` if `--version`
+    /// times out, and with `engine_unsupported` if NimsForest embeds a server that is too old.
     pub fn admits(&self, program: &Path) -> Result<(), Fault> {
         self.admits_beside(None, program)
     }
 
-    /// The same where a running one has `told` its version just now, which counts where nothing else tells.
+    /// Checks `program` like `admits`. The first argument is a version that a running NimsForest has just reported,
+    /// which is used if no other is known.
     pub fn admits_beside(&self, told: Option<Version>, program: &Path) -> Result<(), Fault> {
         let server = self.versions.of(program, EngineKind::NatsServer)?;
         let Some(inside) = self.version().or(told) else { return Ok(()) };
@@ -117,7 +123,7 @@ impl Inside {
     }
 }
 
-/// What to do for a NimsForest with this version inside.
+/// Returns the remedy for an unsuitable standby server, given NimsForest's embedded version.
 pub fn advice(inside: Version) -> String {
     format!(
         "get a nats-server of {} (https://github.com/nats-io/nats-server/releases) and name it in engine.server.binary; \
@@ -140,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_of_the_same_minor_version_may_stand_in() {
+    fn standby_server_must_match_the_embedded_minor_version() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let text = format!(
@@ -163,7 +169,7 @@ mod tests {
         let fault = inside.admits(&other).unwrap_err();
         assert_eq!(fault.reason, Reason::NimsforestNoServer);
         assert!(fault.message.contains("2.12.3") && fault.remedy().contains("2.12 "), "{fault}");
-        // Another file: what was heard is not of it.
+        // The recorded version does not apply to a replaced binary.
         fs::write(at("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.15.0\t").unwrap();
         fs::rename(at("next"), at("forest")).unwrap();
         assert_eq!(inside.admits(&other), Ok(()));
@@ -174,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nats_servers_node_has_one_kind_alone() {
+    fn process_is_identified_as_nimsforest_only_on_a_nimsforest_node() {
         let settings = Settings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
         assert_eq!(kind_of(&settings, std::process::id()), Some(EngineKind::NatsServer));
         let text = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
@@ -183,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_whose_exec_takes_long_is_not_guessed_at() {
+    fn process_kind_is_unknown_during_a_slow_exec() {
         let config = Path::new("/run/nats.conf");
         assert_eq!(kind_by(config, Vec::new, || true), None);
         assert_eq!(kind_by(config, Vec::new, || false), Some(EngineKind::NatsServer));

@@ -1,4 +1,4 @@
-//! How a server is started: its command, and the files that it reads.
+//! Launch spec of a server: its command and the files that it reads.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -13,20 +13,20 @@ use crate::engine::nats_config::Config;
 use crate::fault::{Fault, chain};
 use crate::files::private_dir;
 
-/// A server as it should be. `Debug` is left out: the text may hold passwords.
+/// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Planned {
     pub command: Command,
-    /// nats-server's configuration, or NimsForest's view of the registry.
+    /// Path of nats-server's config file or of NimsForest's registry view.
     pub file: PathBuf,
-    /// What the file is to hold.
+    /// Desired contents of that file.
     pub text: Config,
-    /// What else it reads, by the names that the file has.
+    /// Paths and contents of the additional files that the config refers to.
     pub beside: Vec<(PathBuf, Secret)>,
 }
 
 impl Planned {
-    /// Do the files hold what they should, for whom they should?
+    /// Returns whether all files have the desired contents and are readable by the server's user.
     pub fn is_written(&self) -> bool {
         self.holds(&self.file, &self.text.text())
             && self.beside.iter().all(|(file, text)| self.holds(file, text.expose()))
@@ -41,29 +41,30 @@ impl Planned {
             && Account::of(self.command.user.as_deref()).is_ok_and(|account| account.iter().all(read_by))
     }
 
-    /// Was a new text of it written and perhaps not read yet? See [`Draft`].
+    /// Returns whether a [`Draft`] exists, which means that the server may not have loaded the latest config yet.
     pub fn has_draft(&self) -> bool {
         draft_of(&self.file).exists()
     }
 
-    /// When the file came to hold what it does, as the file system tells.
+    /// Returns when the config file last changed, according to its ctime.
     pub fn written_at(&self) -> Option<Timestamp> {
         let metadata = std::fs::metadata(&self.file).ok()?;
         let nanos = i32::try_from(metadata.ctime_nsec()).ok()?;
         Timestamp::new(metadata.ctime(), nanos).ok()
     }
 
-    /// Writes the files and their directory where they are missing: 0600, or 0640 for the group of another user that runs
-    /// the server. One that says the same stays untouched.
+    /// Writes the files and creates their directory if necessary. The mode is 0600, or 0640 with the service user's
+    /// group if the server runs as another user. Unchanged files are not rewritten.
     ///
     /// # Errors
-    /// `state_dir` with the path, `engine_user` where there is no such user.
+    /// Fails with `state_dir` if a file cannot be written, and with `engine_user` if the user does not exist.
     pub fn write(&self) -> Result<(), Fault> {
         self.write_beside()?;
         self.put(&self.file, &self.text.text())
     }
 
-    /// Writes the same beside the file, for a test of it before it takes the file's place.
+    /// Writes the config to a draft file next to the real one, so that it can be validated first. The additional files
+    /// are written in place.
     pub fn write_draft(&self) -> Result<Draft, Fault> {
         self.write_beside()?;
         let draft = Draft(draft_of(&self.file));
@@ -80,10 +81,10 @@ impl Planned {
     }
 }
 
-/// Writes a file that a server reads, which `user` runs: 0600, or 0640 for that user's group.
+/// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.
 ///
 /// # Errors
-/// As [`Planned::write`].
+/// Fails like [`Planned::write`].
 pub fn put_for(user: Option<&str>, file: &Path, text: &str) -> Result<(), Fault> {
     let dir = file.parent().unwrap_or(Path::new("/"));
     let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, chain(err));
@@ -100,7 +101,7 @@ fn draft_of(file: &Path) -> PathBuf {
     file.with_added_extension("new")
 }
 
-/// A draft of a file; dropped, it is gone.
+/// A draft config file, which is deleted on drop.
 #[derive(Debug)]
 pub struct Draft(PathBuf);
 
@@ -112,7 +113,7 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // What cannot be removed is overwritten by the next draft.
+        // If the removal fails, the next draft overwrites the file.
         let _ = std::fs::remove_file(&self.0);
     }
 }

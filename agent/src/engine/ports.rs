@@ -1,6 +1,6 @@
-//! Who holds a TCP port, and where a process listens: the kernel's table of sockets, and which process has which open.
+//! Finds the process that listens on a TCP port, and the ports on which a process listens.
 //!
-//! Reads /proc and nothing else. The process of another user is seen only with the right to look into it.
+//! This module reads only `/proc`. Identifying another user's process requires permission to inspect it.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -9,16 +9,16 @@ use std::net::{IpAddr, SocketAddr};
 use procfs::net::TcpState;
 use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
-/// A process that listens.
+/// The process that listens on a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// Known.
+    /// An identified process.
     Process {
         pid: u32,
-        /// Its name, as the kernel has it: at most 15 bytes.
+        /// The kernel's name for the process, at most 15 bytes before escaping.
         name: String,
     },
-    /// Somebody listens, and this process may not see who.
+    /// A process that the agent has no permission to identify.
     Hidden,
 }
 
@@ -31,7 +31,8 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Who listens on `port`, on `ip` or on every address; `None`: nobody. Blocks for some milliseconds.
+/// Returns the process that listens on `port` at an address that conflicts with `ip`, if any. Without an `ip`, every
+/// address conflicts. Blocks for a few milliseconds.
 pub fn holder(ip: Option<IpAddr>, port: u16) -> Option<Holder> {
     let is_it = |(at, _): &(SocketAddr, u64)| at.port() == port && overlaps(at.ip(), ip);
     let inodes: HashSet<u64> = listeners().filter(is_it).map(|(_, inode)| inode).collect();
@@ -46,7 +47,7 @@ pub fn holder(ip: Option<IpAddr>, port: u16) -> Option<Holder> {
     }))
 }
 
-/// Where the process `pid` and those that it has started listen. Blocks for some milliseconds.
+/// Returns the listen addresses of the process `pid` and its direct children. Blocks for a few milliseconds.
 pub fn of_process(pid: u32) -> Vec<SocketAddr> {
     let process = |pid: u32| Process::new(i32::try_from(pid).ok()?).ok();
     let Some(parent) = process(pid) else { return Vec::new() };
@@ -56,7 +57,7 @@ pub fn of_process(pid: u32) -> Vec<SocketAddr> {
     listeners().filter(|(_, inode)| held.contains(inode)).map(|(at, _)| at).collect()
 }
 
-/// The listening TCP sockets: where, and by which inode.
+/// Returns the address and inode of every listening TCP socket.
 fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
     let all = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
     let all = all.filter(|socket| socket.state == TcpState::Listen);
@@ -66,7 +67,7 @@ fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
     })
 }
 
-/// The sockets that a process has open, by their inodes.
+/// Returns the inodes of the sockets that a process has open.
 fn sockets(process: &Process) -> HashSet<u64> {
     let inode = |open: FDInfo| match open.target {
         FDTarget::Socket(inode) => Some(inode),
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn another_address_is_not_in_the_way() {
+    fn listener_on_another_address_does_not_conflict() {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert_eq!(holder(Some("127.0.0.2".parse().unwrap()), port), None);

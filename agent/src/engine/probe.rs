@@ -1,5 +1,5 @@
-//! Asks a running engine how it is: its monitoring port, and a client's round trip. Judging the answers is
-//! [`crate::node::verdict`]'s.
+//! Probes a running engine through its monitoring port and a client round trip. [`crate::node::verdict`] evaluates the
+//! results.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,40 +15,41 @@ use crate::node::EngineObservation;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     pub node: NodeId,
-    /// Its monitoring address; an unspecified one is asked on loopback.
+    /// Monitoring address. An unspecified address is probed on loopback.
     pub monitor: SocketAddr,
-    /// Its client address; `None`: as /varz tells (NimsForest takes a random port).
+    /// Client address. With `None` it is taken from `/varz`, because NimsForest picks a random port.
     pub client: Option<SocketAddr>,
 }
 
-/// Looks at one engine again and again, over connections that it keeps.
+/// Probes one engine repeatedly and reuses its connections.
 #[derive(Debug)]
 pub struct Probe {
     monitor: Monitor,
     link: Link,
-    /// Where it took clients when it told last.
+    /// Last known client address.
     client: Option<SocketAddr>,
-    /// The process that is looked at.
+    /// Pid of the probed process.
     process: Option<u32>,
-    /// At which port a process takes clients whose /varz does not tell.
+    /// Cached pid and client port of a process whose `/varz` reports port 0.
     found: Option<(u32, u16)>,
 }
 
 impl Probe {
-    /// A probe that waits for each answer for `deadline`; a look takes at most some five times that.
+    /// Creates a probe with a timeout of `deadline` per request. A full probe takes at most about five times that.
     pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
         let (monitor, link) = (Monitor::new(deadline)?, Link::default());
         Ok(Self { monitor, link, client: None, process: None, found: None })
     }
 
-    /// The next look is at this process.
+    /// Sets the pid that the next probe refers to.
     pub fn looks_at(&mut self, process: Option<u32>) {
         self.process = process;
     }
 
-    /// Asks everything. Cancel safe.
+    /// Runs all requests and returns their results. Cancel safe.
     ///
-    /// /varz only once the server listens: it keeps the client port of the first answer. Others may have asked too soon.
+    /// `/varz` is requested only once the server listens, because the server caches the client port of its first
+    /// response. Other callers may still have requested it too early.
     pub async fn look(&mut self, target: &Target) -> EngineObservation {
         let at = target.monitor;
         let healthz = self.monitor.healthz(at).await;
@@ -59,7 +60,7 @@ impl Probe {
                 Err(err) => Err(err.clone()),
             }
         };
-        // What does not answer one question is not asked the others: a look at it would take too long.
+        // Skip the other requests if `/healthz` failed, because their timeouts would make the probe too slow.
         let answers = || healthz.as_ref().map(|_| at).map_err(Clone::clone);
         let jsz = async { self.monitor.jsz(answers()?).await };
         let routez = async { self.monitor.routez(answers()?).await };
@@ -86,7 +87,7 @@ impl Probe {
         EngineObservation { node: target.node.clone(), varz, healthz, jsz, routez, round_trip, api, sound }
     }
 
-    /// Where /varz says 0.
+    /// Finds the client port among the process's sockets, for when `/varz` reports 0.
     async fn port(&mut self, target: &Target) -> Option<u16> {
         let pid = self.process?;
         if self.found.is_none_or(|(known, _)| known != pid) {
@@ -97,8 +98,8 @@ impl Probe {
         self.found.map(|(_, port)| port)
     }
 
-    /// Nobody answers for JetStream while the group has no leader: one who asks then hears only after the whole
-    /// deadline that there is one by now.
+    /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader (`led`),
+    /// because it would get no response and delay the detection of a new leader by the full timeout.
     async fn ask_as_client(
         &mut self,
         address: SocketAddr,
@@ -117,7 +118,8 @@ impl Probe {
     }
 }
 
-/// `None` where the right server does not answer: then nobody knows the port, or it is somebody else's.
+/// Returns the client address. Returns `None` unless the expected server responded, because the port is otherwise
+/// unknown or belongs to another server.
 fn client_address(target: &Target, varz: &Result<Varz, Unanswered>) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {

@@ -1,4 +1,5 @@
-//! Which version of the NATS server a program is, or has inside: asked of nats-server, read off the file of NimsForest.
+//! Determines the NATS server version of a binary: from `--version` for nats-server, and from the Go build info for
+//! NimsForest.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,22 +20,22 @@ use crate::fault::Fault;
 use crate::settings::EngineKind;
 use crate::signals::unblocked;
 
-/// It answers within milliseconds unless the machine is in trouble.
+/// Timeout of `--version`, which takes milliseconds on a healthy host.
 const ANSWER: Duration = Duration::from_secs(5);
-/// No first line with a version in it is longer.
+/// Maximum length of the version line, in bytes.
 const LINE: u64 = 200;
 
-/// Versions of programs; one whose file has not changed is not asked again. A clone knows the same.
+/// Cache of binary versions. An entry is valid until its file changes. Clones share the cache.
 #[derive(Debug, Clone, Default)]
 pub struct Versions(Arc<Mutex<HashMap<PathBuf, Known>>>);
 
 type Known = (Identity, Option<Version>);
 
 impl Versions {
-    /// The version of `program`; `None`: it is not there, or tells none. Blocks.
+    /// Returns the version of `program`, or `None` if it is missing or reports no version. This call blocks.
     ///
     /// # Errors
-    /// `engine_not_executable` where it does not answer: then nobody knows.
+    /// Fails with `engine_not_executable` if `--version` times out.
     pub fn of(&self, program: &Path, kind: EngineKind) -> Result<Option<Version>, Fault> {
         let Ok(metadata) = std::fs::metadata(program) else { return Ok(None) };
         let identity = Identity::of(&metadata);
@@ -46,10 +47,10 @@ impl Versions {
         }
         let version = match kind {
             EngineKind::NatsServer => asked(program)?,
-            // Nobody knows what else it would do when asked.
+            // Do not run NimsForest, because its reaction to `--version` is unknown.
             EngineKind::Nimsforest => built_in(program).unwrap_or_default(),
         };
-        // Behind a script another program may come to stand.
+        // Do not cache the version of a script, because the binary that it runs can change.
         if !is_script(program) {
             known.insert(program.to_owned(), (identity, version));
         }
@@ -59,7 +60,7 @@ impl Versions {
     /// Returns the version of `program` like [`Self::of`], and checks that it is supported. An unknown version passes.
     ///
     /// # Errors
-    /// `engine_unsupported` if the version is too old, and the errors of [`Self::of`].
+    /// Fails with `engine_unsupported` if the version is too old, and with the errors of [`Self::of`].
     pub fn supported(&self, program: &Path, kind: EngineKind) -> Result<Option<Version>, Fault> {
         let version = self.of(program, kind)?;
         if let Some(version) = version {
@@ -75,11 +76,11 @@ impl Versions {
     }
 }
 
-/// Does the process `pid` run another file than the one that stands at `program` now? What becomes of a script nobody can
-/// tell.
+/// Returns whether the process `pid` runs a different file than the one now at `program`. Returns `false` for a script,
+/// because the binary that it runs is unknown.
 pub fn runs_another(pid: u32, program: &Path) -> bool {
     let (runs, stands) = (std::fs::read_link(format!("/proc/{pid}/exe")), program.canonicalize());
-    // A file that was replaced is told by another path.
+    // The kernel appends "(deleted)" to the path of a replaced file, so the paths differ.
     matches!((runs, stands), (Ok(runs), Ok(stands)) if runs != stands) && !is_script(program)
 }
 
@@ -92,7 +93,7 @@ fn asked(program: &Path) -> Result<Option<Version>, Fault> {
     let mut command = Command::new(program);
     command.arg("--version").env_clear().process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    // One that cannot be started says why when it is to run.
+    // A spawn failure is reported later, when the server is started.
     let Ok(Ok(mut child)) = unblocked(|| command.spawn()) else { return Ok(None) };
     let line = child.stdout.take().map(|stdout| first_line(BufReader::new(stdout.take(LINE))));
     let line = line.map(|line| line.recv_timeout(ANSWER));
@@ -111,19 +112,20 @@ fn asked(program: &Path) -> Result<Option<Version>, Fault> {
     }
 }
 
-/// Read by a thread, for a pipe has no deadline; it ends with the last that holds the pipe.
+/// Reads the first line on a separate thread, because pipe reads have no timeout. The thread ends at the latest when
+/// the last writer closes the pipe.
 fn first_line(mut from: impl io::BufRead + Send + 'static) -> mpsc::Receiver<String> {
     let (line, answer) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Vec::new();
         let _ = from.read_until(b'\n', &mut text);
-        // Nobody waits any more.
+        // Sending fails if the caller has timed out.
         let _ = line.send(String::from_utf8_lossy(&text).into_owned());
     });
     answer
 }
 
-/// With all that it has started: it may have taken the question for an order.
+/// Kills the child's whole process group, because it may have ignored `--version` and started a server.
 fn end(child: &mut Child) {
     if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
         let _ = kill_process_group(group, Signal::KILL);
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_tells_its_version_or_none() {
+    fn version_is_read_from_version_output_or_go_build_info() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         let versions = Versions::default();

@@ -1,16 +1,17 @@
-//! That the engine is to be restarted, once, by what is configured now: a file in state_dir that names its process.
-//! Written by `forest-agent restart`, done by the daemon, which takes it away when both servers are new.
+//! Restart request: a file in `state_dir` that asks for one restart with the current configuration. `forest-agent
+//! restart` writes it. The daemon performs the restart and deletes the file once both listed processes have been
+//! replaced.
 
 use serde::{Deserialize, Serialize};
 
 use crate::state::{File, Kept, StateFile};
 
-/// The processes that are to make way.
+/// The processes to restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
-    /// The engine's.
+    /// Pid of the engine.
     pub engine: u32,
-    /// The witness's, which goes once the new engine is well.
+    /// Pid of the witness, which is restarted once the new engine is healthy.
     pub witness: Option<u32>,
 }
 

@@ -1,14 +1,15 @@
-//! By what an engine dials the others while credentials are replaced, and when one that runs is to be told. Pure.
+//! Decides which credentials an engine uses for its routes during a credential rotation, and when a running engine must
+//! reload. This module does no I/O.
 //!
-//! A server that reads its configuration anew closes the routes that it knows by a URL, password and all, which is in
-//! its list no more; what is on its way over them is lost, and for some milliseconds nobody is found behind them
-//! (measured on 2.15.1: 13 of 32,070 and 32 of 58,290 publishes). A route stays known by the URL that first
-//! established it. So a running
-//! server keeps the URLs that it has for as long as the routes stand, and only its file, which its next start reads,
-//! lists the new ones alone. When a route is missing it reads that: it then replaces all of them, and dials anew.
+//! A server identifies a route by the URL that first established it, including the password. On reload it closes every
+//! route whose URL is no longer listed. Messages in flight are lost, and subscribers behind the route are unreachable
+//! for a few milliseconds (measured on 2.15.1: 13 of 32,070 and 32 of 58,290 publishes). A running server therefore
+//! keeps its old URLs while all routes are connected, and only the config file for its next start lists just the new
+//! ones. If a route is missing, the server reloads that file, which replaces and reconnects all routes.
 //!
-//! What a server has listed before it does not dial again. So that new credentials are new to it whenever old ones go
-//! from its list, they are marked while they are listed beside those.
+//! On reload, a server does not dial a URL that was already listed. URLs with the new credentials therefore carry a
+//! suffix while they are listed together with the old ones. When the old ones are removed, the suffix goes too, and the
+//! server sees new URLs.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,10 +19,12 @@ use forest_core::secrets::{Credentials, Record};
 
 use crate::engine::nats_config::{Config, Dial, Route};
 
-/// Ends the URLs with new credentials while old ones stand beside them: an empty path, which changes nothing.
+/// Suffix of URLs with the new credentials while the old ones are still listed. It is an empty path and has no other
+/// effect.
 const MARK: &str = "/";
 
-/// By what an engine dials. `renewed`: a route was missing when the old password was refused already.
+/// Returns the credentials for an engine's routes. `renewed` means that a route was missing after the old password had
+/// stopped being accepted.
 pub fn dials(record: &Record, renewed: bool) -> Vec<Dial<'_>> {
     let dial = |credentials, mark| Dial { credentials, mark };
     let Some(rotation) = &record.rotation else { return vec![dial(&record.route, "")] };
@@ -32,7 +35,8 @@ pub fn dials(record: &Record, renewed: bool) -> Vec<Dial<'_>> {
     vec![dial(&record.route, ""), dial(&rotation.route, MARK)]
 }
 
-/// By what a witness dials. It is restarted when the password changes, and tries again where it comes too early.
+/// Returns the credentials for a witness's routes. A witness is restarted when the password changes, and retries if its
+/// peers are not ready yet.
 pub fn dials_of_witness(record: &Record) -> Vec<Dial<'_>> {
     let accept = record.in_force().accept;
     let offered = record.rotation.as_ref().map(|rotation| &rotation.route).filter(|new| *new != accept);
@@ -40,21 +44,22 @@ pub fn dials_of_witness(record: &Record) -> Vec<Dial<'_>> {
     both.map(|credentials| Dial { credentials, mark: "" }).collect()
 }
 
-/// Where its routes lead.
+/// Returns the target addresses of the routes in `config`.
 fn ends(config: &Config) -> BTreeSet<SocketAddr> {
     config.routes.iter().map(|route| route.to).collect()
 }
 
-/// Is a server that has read `loaded` to read `planned`? `all_stand`: it has a route to every node.
+/// Returns whether a server that has loaded `loaded` must reload to get `planned`. The flag is whether it has a route
+/// to every node.
 pub fn is_due(loaded: &Config, planned: &Config, all_stand: bool) -> bool {
     let same = loaded.rest() == planned.rest() && ends(loaded) == ends(planned);
     loaded != planned && !(same && all_stand)
 }
 
-/// What a server that has read `loaded` is to read in place of `planned`, so that it closes no route that stands. Only
-/// for as long as it takes to read.
+/// Returns a transitional config to load instead of `planned`, which keeps the URLs from `loaded` so that no connected
+/// route is closed. It is on disk only for the duration of the reload.
 pub fn passing(loaded: &Config, planned: &Config, all_stand: bool) -> Config {
-    // Those that lead where there are to be routes too, by other URLs.
+    // Find the routes whose target stays but whose URL changes.
     let due = ends(planned);
     let is_replaced = |route: &&Route| !planned.routes.contains(route) && due.contains(&route.to);
     let keeps: BTreeSet<_> = loaded.routes.iter().filter(is_replaced).map(|route| route.to).collect();
@@ -66,13 +71,13 @@ pub fn passing(loaded: &Config, planned: &Config, all_stand: bool) -> Config {
     Config { routes: go_on.chain(others).cloned().collect(), ..planned.clone() }
 }
 
-/// Does a server that has read `loaded` keep its routes to those that stay, once it reads `planned`?
+/// Returns whether a reload from `loaded` to `planned` keeps all routes to the remaining nodes.
 pub fn are_kept(loaded: &Config, planned: &Config) -> bool {
     let due = ends(planned);
     loaded.routes.iter().all(|route| planned.routes.contains(route) || !due.contains(&route.to))
 }
 
-/// What tells the credentials by which a witness takes others from any other ones.
+/// Returns a digest of the route and system credentials that a witness accepts, for change detection.
 pub fn digest(route: &Credentials, sys: &Credentials) -> String {
     let Credentials { user, password } = route;
     let text = format!("{user} {} {} {}", password.expose(), sys.user, sys.password.expose());

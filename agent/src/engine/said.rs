@@ -1,4 +1,5 @@
-//! What a running server says in its log from now on: some things it says nowhere else.
+//! Log cursor: reads the lines that a running server logs from a given point on. Some events are reported only in the
+//! log.
 
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -6,10 +7,10 @@ use std::path::{Path, PathBuf};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-/// No more of a log than this is read.
+/// Maximum number of bytes to read.
 const MAX_READ: u64 = 1 << 20;
 
-/// A place in a log.
+/// A position in a log file.
 #[derive(Debug)]
 pub struct Since {
     log: PathBuf,
@@ -17,8 +18,8 @@ pub struct Since {
 }
 
 impl Since {
-    /// The present end of the log of the server `pid`, which is at `log`, as the server has it open: it writes on into
-    /// one that somebody deleted.
+    /// Returns a cursor at the current end of the log of the server `pid`. It prefers the server's open stdout to the
+    /// path `log`, because the server keeps writing to a deleted file.
     pub async fn now(pid: u32, log: &Path) -> Self {
         let held = PathBuf::from(format!("/proc/{pid}/fd/1"));
         let log = if held.is_file() { held } else { log.to_owned() };
@@ -26,8 +27,8 @@ impl Since {
         Self { log, from }
     }
 
-    /// The log's text since then, in whole lines; all of it where it is shorter by now, because it was set aside;
-    /// nothing where it cannot be read.
+    /// Returns the complete lines written after the cursor. If the log has become shorter through rotation, it is read
+    /// from the start. Returns an empty string if the log cannot be read.
     pub async fn said(&self) -> String {
         let read = async {
             let mut file = File::open(&self.log).await?;
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whole_lines_count_and_a_log_that_was_set_aside_is_read_from_its_beginning() {
+    async fn cursor_returns_complete_lines_and_restarts_after_log_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let begins = Since { log: log.clone(), from: 0 };

@@ -1,5 +1,5 @@
-//! What the running engine was started by, as far as no reload can change it: noted in runtime_dir when its process
-//! is first seen, so that a later agent with another agent.yaml can tell that they do not fit.
+//! Launch digest: a hash of the engine's settings that a reload cannot change. It is recorded in `runtime_dir` when the
+//! process is first seen, so that a later agent can detect that `agent.yaml` no longer matches the running engine.
 
 use forest_core::program::Sha256;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use crate::fault::Fault;
 use crate::settings::Settings;
 use crate::state::{File, Kept, StateFile};
 
-/// The note, and what it should say.
+/// The launch digest of the current configuration, and the file that records the digest of the running engine.
 #[derive(Debug, Clone)]
 pub struct Started {
     file: StateFile<Note>,
@@ -43,13 +43,14 @@ impl Started {
         Self { file: StateFile::new(settings), digest: Sha256::of(text).to_string() }
     }
 
-    /// Was the process `pid` started so? One that nobody has noted was.
+    /// Returns whether the process `pid` was started with the current configuration. A process without a record is
+    /// assumed to match.
     pub fn fits(&self, pid: u32) -> Result<bool, Fault> {
         let noted = self.file.look()?.filter(|noted| noted.pid == pid);
         Ok(noted.is_none_or(|noted| noted.digest == self.digest))
     }
 
-    /// It was.
+    /// Records that the process `pid` was started with the current configuration.
     pub fn note(&self, pid: u32) -> Result<(), Fault> {
         self.file.write(&Note { pid, digest: self.digest.clone() })
     }
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_held_to_what_it_was_first_seen_with() {
+    fn config_change_is_detected_only_for_the_recorded_process() {
         let dir = tempfile::tempdir().unwrap();
         let started = |port: u16| {
             let text = format!(

@@ -1,4 +1,4 @@
-//! What a JetStream store on disk is: looked at, and set aside whole where another is to begin; never deleted.
+//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. A store is never deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,29 +10,29 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// What a server makes in its store_dir.
+/// Subdirectory that a server creates in its `store_dir`.
 const ROOT: &str = "jetstream";
-/// Where a server keeps its part of the meta group, below its store_dir.
+/// Location of the meta group's data, relative to `store_dir`.
 const META: &str = "jetstream/$SYS/_js_/_meta_";
 
-/// What lies in a store.
+/// The kind of data in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Store {
-    /// Nothing that a server would miss.
+    /// No streams and no meta group data.
     Empty,
-    /// A server in cluster mode has begun it, and nothing of a group is in it: one that never arrived, or one
-    /// whose last writes a power cut took.
+    /// Initialized by a server in cluster mode, but with no meta group log or snapshot. The server never joined, or a
+    /// power cut lost its last writes.
     Begun,
-    /// A member's store.
+    /// The store of a meta group member.
     Clustered,
-    /// Streams of a server that was part of no cluster: as a member's store they would be deleted.
+    /// Streams of a standalone server. A clustered server would delete them.
     Standalone,
 }
 
-/// Looks at the store of a server whose store_dir is `dir`.
+/// Classifies the store in the `store_dir` `dir`.
 ///
 /// # Errors
-/// `data_dir` where it cannot be read: then nobody knows whether it is empty.
+/// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
 pub fn look(dir: &Path) -> Result<Store, Fault> {
     let root = dir.join(ROOT);
     let meta = dir.join(META);
@@ -43,8 +43,8 @@ pub fn look(dir: &Path) -> Result<Store, Fault> {
     Ok(if streams(dir)?.is_empty() { Store::Empty } else { Store::Standalone })
 }
 
-/// Moves the store of a server that does not run out of the way, to a name that no server looks at; `None`: there is
-/// nothing. `why` is part of the name.
+/// Renames the store of a stopped server to an unused name that contains `why`. Returns the new path, or `None` if
+/// there was nothing to move.
 pub fn set_aside(dir: &Path, why: &str) -> Result<Option<PathBuf>, Fault> {
     if children(&dir.join(ROOT))?.is_empty() {
         return Ok(None);
@@ -54,13 +54,13 @@ pub fn set_aside(dir: &Path, why: &str) -> Result<Option<PathBuf>, Fault> {
     Ok(Some(aside))
 }
 
-/// A name for a store that is to be moved aside, which nothing has yet.
+/// Returns an unused path to which a store can be moved.
 pub fn free_name(dir: &Path, why: &str) -> PathBuf {
     let names = (0..).map(|n| dir.join(format!("{ROOT}.{why}-{n}")));
     names.into_iter().find(|path| !path.exists()).unwrap_or_default()
 }
 
-/// Moves the store of a server that does not run to `aside`, beside it; durable when this returns.
+/// Durably renames the store of a stopped server to `aside`, which must be in the same directory.
 pub fn move_to(dir: &Path, aside: &Path) -> Result<(), Fault> {
     let root = dir.join(ROOT);
     let failed = |err: io::Error| {
@@ -71,7 +71,7 @@ pub fn move_to(dir: &Path, aside: &Path) -> Result<(), Fault> {
     fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)
 }
 
-/// The streams in a store, by account; `$SYS`, which is the servers' own, is none.
+/// Returns the names of the streams in a store, by account. The system account `$SYS` is excluded.
 pub fn streams(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut found = BTreeMap::new();
@@ -85,7 +85,7 @@ pub fn streams(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> 
     Ok(found)
 }
 
-/// How many bytes of the disk a server's store takes.
+/// Returns the disk usage of a store, in bytes.
 pub fn size(dir: &Path) -> Result<u64, Fault> {
     let (mut bytes, mut due) = (0, vec![dir.join(ROOT)]);
     while let Some(dir) = due.pop() {
@@ -93,7 +93,7 @@ pub fn size(dir: &Path) -> Result<u64, Fault> {
             match fs::symlink_metadata(&path) {
                 Ok(found) if found.is_dir() => due.push(path),
                 Ok(found) => bytes += found.blocks() * 512,
-                // Servers delete files at any moment.
+                // A running server may delete files at any time.
                 Err(_) => {}
             }
         }
@@ -101,12 +101,12 @@ pub fn size(dir: &Path) -> Result<u64, Fault> {
     Ok(bytes)
 }
 
-/// Is there a file in `dir` that says something? The group's log and its snapshots are such files.
+/// Returns whether `dir` contains a non-empty log block or snapshot.
 fn holds_bytes(dir: &Path) -> Result<bool, Fault> {
     for path in children(dir)? {
         let named =
             path.extension().is_some_and(|extension| extension == "blk") || dir.ends_with("snapshots");
-        // A file that is gone again by now was no log.
+        // Ignore a file that has been deleted since the directory was listed.
         if named && fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
             return Ok(true);
         }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_the_four_apart() {
+    fn store_is_classified_as_empty_standalone_initialized_or_clustered() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(look(&dir.path().join("nothing")), Ok(Store::Empty));
         fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();

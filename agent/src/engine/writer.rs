@@ -1,5 +1,5 @@
-//! The newest server that wrote a store: noted before each start, and compared with whoever is to serve the store next.
-//! An older one may lose what is in it, without a word.
+//! Downgrade guard: records the newest server version that has written a store, and checks each server against it
+//! before it starts. An older server can silently lose data.
 
 use std::fmt;
 use std::fs;
@@ -19,25 +19,25 @@ use crate::fault::Fault;
 use crate::settings::{EngineKind, Settings};
 use crate::state::{File, Kept, StateFile};
 
-/// The note of a witness, in its store, with which it is deleted.
+/// Name of a witness's version file. It is inside the witness's store and is deleted with it.
 const OF_WITNESS: &str = "engine-version.json";
 
-/// What is noted.
+/// Version record of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub newest: Version,
-    /// An older one, with which a person went on: the newest that has written since. It may serve, and all that are
-    /// newer.
+    /// Older version that the operator has accepted, raised to the newest version that has written since. This version
+    /// and all newer ones may use the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<Version>,
 }
 
-/// Where all witnesses that this node ever kept have their stores.
+/// Returns the directory that holds the stores of all witnesses that this node has run.
 pub fn witnesses(settings: &Settings) -> PathBuf {
     settings.state_dir.join("witness")
 }
 
-/// Asks it of every witness: each has its store where it is started.
+/// Returns a pre-start hook that applies the downgrade guard to a witness, whose store is its working directory.
 pub fn witness_gate(settings: &Arc<Settings>, versions: &Versions) -> Gate {
     let (settings, versions) = (Arc::clone(settings), versions.clone());
     Gate::new(move |command| Written::by_witness(&settings, &command.cwd, &versions).begins(&command.program))
@@ -48,35 +48,36 @@ impl Kept for Writer {
 }
 
 impl Writer {
-    /// The same once `next` writes too.
+    /// Returns the record as it is after the version `next` has also written to the store.
     fn then(self, next: Version) -> Self {
         let accepted = self.accepted.map(|accepted| accepted.max(next));
         Self { newest: self.newest.max(next), accepted: accepted.filter(|_| next < self.newest) }
     }
 }
 
-/// What is noted of the engine's store: a short file of this machine's own disk.
+/// Reads the version record of the engine's store, which is a small file on the local disk.
 pub fn noted(settings: &Settings) -> Option<Writer> {
     StateFile::new(settings).read()
 }
 
-/// A store, and the note of its writers.
+/// Downgrade guard for one store.
 #[derive(Debug, Clone)]
 pub struct Written {
     dir: PathBuf,
     note: StateFile<Writer>,
-    /// Its server's log, and those that were rotated, which begin with the same.
+    /// Path of the server's log. The names of rotated logs start with the same file name.
     log: PathBuf,
     kind: EngineKind,
-    /// Programs of one minor version take turns: NimsForest, and the server in its place.
+    /// Whether NimsForest and a standby server alternate on the store. Any patch release of the same minor version is
+    /// then allowed.
     take_turns: bool,
     versions: Versions,
-    /// Where the stores of the witnesses are that run by the same program.
+    /// Directory with the stores of the witnesses that use the same binary.
     witnesses: Option<PathBuf>,
 }
 
 impl Written {
-    /// The engine's.
+    /// Returns the guard for the engine's store.
     pub fn by_engine(settings: &Settings, versions: &Versions) -> Self {
         Self {
             dir: settings.engine.data_dir.clone(),
@@ -89,12 +90,12 @@ impl Written {
         }
     }
 
-    /// The same store, of a nats-server in NimsForest's place.
+    /// Returns the guard for the same store when a standby server is to run on it.
     pub fn by_server(&self) -> Self {
         Self { kind: EngineKind::NatsServer, ..self.clone() }
     }
 
-    /// That of the witness whose store is in `dir`.
+    /// Returns the guard for the witness store in `dir`.
     pub fn by_witness(settings: &Settings, dir: &Path, versions: &Versions) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -107,7 +108,8 @@ impl Written {
         }
     }
 
-    /// Who wrote it, as far as that is known; `None`: there is nothing in it, or nothing tells.
+    /// Returns the store's version record, reconstructed from the logs and the store if the file is missing. Returns
+    /// `None` if the store is empty or no version can be determined.
     pub fn writer(&self) -> Result<Option<Writer>, Fault> {
         if store::look(&self.dir)? == Store::Empty {
             return Ok(None);
@@ -124,7 +126,7 @@ impl Written {
         Ok(newest.map(|newest| Writer { newest, accepted: last.filter(|last| *last < newest) }))
     }
 
-    /// The servers that the logs tell of, each with the time of its start as it is written there.
+    /// Returns the timestamp text and version of each server start in the current and rotated logs.
     fn logged(&self) -> Vec<(String, Version)> {
         let (Some(name), Some(dir)) = (self.log.file_name(), self.log.parent()) else { return Vec::new() };
         let name = name.to_string_lossy().into_owned();
@@ -134,11 +136,12 @@ impl Written {
         opened.flat_map(|file| logged::servers(BufReader::new(file))).collect()
     }
 
-    /// May `program` serve the store? Its version, where it tells one.
+    /// Checks that `program` may use the store, and returns its version if it reports one.
     ///
     /// # Errors
-    /// `engine_downgrade` where it is older than the newest that wrote there; `data_dir`, `engine_not_executable` where
-    /// nobody knows. `engine_unsupported` if it is older than the minimum supported version.
+    /// Fails with `engine_downgrade` if it is older than the store allows, and with `engine_unsupported` if it is older
+    /// than the minimum supported version. Fails with `data_dir` or `engine_not_executable` if the store or the version
+    /// cannot be read.
     pub fn admits(&self, program: &Path) -> Result<Option<Version>, Fault> {
         let next = self.versions.supported(program, self.kind);
         let Some(writer) = self.writer()? else {
@@ -153,7 +156,8 @@ impl Written {
         Ok(next)
     }
 
-    /// The same of a program that is to be put in the engine's place, and is `called` so.
+    /// Checks a binary that is about to be installed as the engine, like `admits`. Error messages refer to it as
+    /// `called`.
     pub fn would_admit(&self, program: &Path, called: &str) -> Result<(), Fault> {
         let Some(next) = self.versions.of(program, self.kind)? else { return Ok(()) };
         next.require_supported(called)?;
@@ -175,10 +179,10 @@ impl Written {
         Err(Fault::new(Reason::EngineDowngrade, message).advise(advice))
     }
 
-    /// Notes that `program` is about to write; durable when this returns.
+    /// Checks `program` and durably records that it is about to write to the store.
     ///
     /// # Errors
-    /// As [`Written::admits`]; `state_dir` where it cannot be noted.
+    /// Fails like [`Written::admits`], and with `state_dir` if the record cannot be written.
     pub fn begins(&self, program: &Path) -> Result<(), Fault> {
         match self.admits(program)? {
             Some(next) => self.wrote(next),
@@ -192,23 +196,24 @@ impl Written {
         self.note.write(&writer)
     }
 
-    /// Notes that a server of this version runs; what a person accepted for the next start stays.
+    /// Records that a server of this version is running. A downgrade that the operator has accepted for the next start
+    /// is preserved.
     ///
     /// # Errors
-    /// `state_dir` where it cannot be noted, `data_dir` where the store cannot be read.
+    /// Fails with `state_dir` if the record cannot be written, and with `data_dir` if the store cannot be read.
     pub fn runs(&self, version: Version) -> Result<(), Fault> {
         let before = self.writer()?.filter(|writer| writer.newest >= version);
         let writer = before.unwrap_or(Writer { newest: version, accepted: None });
-        // Not in every look: a command may be accepting another one.
+        // Write only on a change, because a command may be recording an accepted downgrade at the same time.
         if self.note.read() == Some(writer) { Ok(()) } else { self.note.write(&writer) }
     }
 
-    /// A person wants to go on with `program`, though it is older: noted, where it can read every stream. So may the
-    /// witnesses here, which have none.
+    /// Records that the operator accepts a downgrade to `program`, provided that it can read every stream. This also
+    /// covers the local witnesses, which have no streams.
     ///
     /// # Errors
-    /// `engine_downgrade` where it cannot, naming the streams; `data_dir`, `state_dir`, `engine_not_executable` where
-    /// nobody knows, or it cannot be noted.
+    /// Fails with `engine_downgrade`, naming the streams that it cannot read. Fails with `data_dir`, `state_dir` or
+    /// `engine_not_executable` if the check cannot be made or the record cannot be written.
     pub fn accept(&self, program: &Path) -> Result<(), Fault> {
         self.downgrades(program)?.iter().try_for_each(|(written, writer)| written.note.write(writer))
     }
@@ -216,7 +221,7 @@ impl Written {
     /// Checks that [`Written::accept`] would accept `program`. Writes nothing.
     ///
     /// # Errors
-    /// As [`Written::accept`].
+    /// Fails like [`Written::accept`].
     pub fn would_accept(&self, program: &Path) -> Result<(), Fault> {
         self.downgrades(program).map(drop)
     }
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_server_is_refused_until_a_newer_one_is_back() {
+    fn older_server_is_refused_once_the_store_has_streams() {
         let bench = Bench::new();
         let (old, new) = (bench.program("2.12.8"), bench.program("2.15.1"));
         bench.written.begins(&new).unwrap();
@@ -328,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_may_go_back_where_all_streams_can_be_read() {
+    fn downgrade_is_accepted_only_if_all_streams_are_readable() {
         let bench = Bench::new();
         bench.stream();
         let meta = bench.dir.path().join("data/jetstream/$G/streams/ORDERS/meta.inf");
@@ -344,7 +349,7 @@ mod tests {
         assert_eq!(bench.written.accept(&ancient).unwrap_err().reason, Reason::EngineDowngrade);
         assert!(bench.written.begins(&old).is_err(), "nobody has said so yet");
         bench.written.accept(&old).unwrap();
-        // The newer one, which runs still.
+        // The newer server is still running, which must not revoke the accepted downgrade.
         bench.written.runs(Version::new(2, 15, 1)).unwrap();
         bench.written.begins(&old).unwrap();
         bench.written.begins(&old).unwrap();
@@ -367,7 +372,7 @@ mod tests {
 
     /// An accepted downgrade survives the loss of the version file.
     #[test]
-    fn an_older_server_that_ran_last_goes_on() {
+    fn older_server_that_ran_last_is_allowed_without_a_version_file() {
         let bench = Bench::new();
         bench.stream();
         let begun = |day: u8, version: &str| {
@@ -381,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_accepted_holds_until_a_newer_one_has_written() {
+    fn accepted_downgrade_lasts_until_a_newer_server_writes() {
         let [old, middle, new] = ["2.12.8", "2.14.6", "2.15.1"].map(|text| text.parse::<Version>().unwrap());
         let accepted = Writer { newest: new, accepted: Some(old) };
         assert_eq!(accepted.then(old), accepted);

@@ -1,4 +1,5 @@
-//! What the files of a JetStream store tell of the servers that wrote it, and of those that could read it. Looks only.
+//! Infers from the files of a JetStream store which server versions wrote it and which can read it. This module only
+//! reads.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -10,9 +11,9 @@ use serde_json::Value;
 use crate::engine::store;
 use crate::fault::Fault;
 
-/// Where a server notes which level of the API a stream or consumer needs.
+/// JSON pointer to the API level that a stream or consumer requires, in its metadata file.
 const LEVEL: &str = "/metadata/_nats.req.level";
-/// With this an index begins that is not encrypted; the number of its format follows (measured up to 2.15.1).
+/// First byte of an unencrypted index file. The format version follows it (measured up to 2.15.1).
 const INDEX: u8 = 11;
 
 /// Returns a lower bound for the newest version that wrote the store.
@@ -29,7 +30,7 @@ pub fn at_least(dir: &Path) -> Result<Option<Version>, Fault> {
     Ok(by_notes.max(logs(dir)?.iter().filter_map(|log| of_index(log)).max()))
 }
 
-/// The directories of messages: of streams, and of what the servers of a group tell each other.
+/// Returns the message directories of all streams and Raft groups.
 fn logs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     let accounts = dir.join("jetstream");
     let streams = store::streams(dir)?.into_iter().flat_map(|(account, streams)| {
@@ -52,8 +53,8 @@ fn of_index(log: &Path) -> Option<Version> {
     }
 }
 
-/// The streams that a server cannot read which offers `level` of JetStream's API: they, or consumers of theirs, need
-/// more.
+/// Returns the streams that a server with the JetStream API `level` cannot read, because they or their consumers
+/// require a higher level.
 pub fn above(dir: &Path, level: u32) -> Result<Vec<String>, Fault> {
     of_notes(dir, |note| {
         let needs = note?.pointer(LEVEL)?.as_str()?;
@@ -61,12 +62,12 @@ pub fn above(dir: &Path, level: u32) -> Result<Vec<String>, Fault> {
     })
 }
 
-/// The streams of which nobody can tell here what they need: their notes are damaged or encrypted.
+/// Returns the streams whose required API level is unknown, because their metadata is damaged or encrypted.
 pub fn untold(dir: &Path) -> Result<Vec<String>, Fault> {
     of_notes(dir, |note| Some(note.is_none()))
 }
 
-/// Each stream once, of whose notes `is_meant` says so.
+/// Returns the names of the streams with a metadata file that satisfies `is_meant`, without duplicates.
 fn of_notes(dir: &Path, is_meant: impl Fn(Option<&Value>) -> Option<bool>) -> Result<Vec<String>, Fault> {
     let meant = notes(dir)?.into_iter().filter(|(_, note)| is_meant(note.as_ref()) == Some(true));
     let mut names: Vec<String> = meant.map(|(name, _)| name).collect();
@@ -74,7 +75,8 @@ fn of_notes(dir: &Path, is_meant: impl Fn(Option<&Value>) -> Option<bool>) -> Re
     Ok(names)
 }
 
-/// What the servers noted of each stream and its consumers, by the stream's name; of `$G` without its account.
+/// Returns the metadata of every stream and consumer with the stream's name, or `None` for unreadable metadata. Names
+/// are prefixed with the account unless it is `$G`.
 fn notes(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {
     let read = |path: &Path| serde_json::from_slice(&fs::read(path).ok()?).ok();
     let mut notes = Vec::new();
@@ -84,7 +86,7 @@ fn notes(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {
             let name = if account == "$G" { stream } else { format!("{account}/{stream}") };
             notes.push((name.clone(), read(&at.join("meta.inf"))));
             let consumers = fs::read_dir(at.join("obs")).into_iter().flatten().flatten();
-            // One that is gone again by now needs nothing.
+            // Skip consumers that have been deleted since the directory was listed.
             let consumers = consumers.map(|consumer| consumer.path().join("meta.inf"));
             notes.extend(consumers.filter(|note| note.exists()).map(|note| (name.clone(), read(&note))));
         }
@@ -97,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_tell_who_wrote_them_and_who_can_read_them() {
+    fn stream_metadata_gives_the_writer_version_and_required_api_level() {
         let dir = tempfile::tempdir().unwrap();
         let put = |path: &str, text: &str| {
             let path = dir.path().join("jetstream").join(path).join("meta.inf");
@@ -105,7 +107,7 @@ mod tests {
             fs::write(path, text).unwrap();
         };
         assert_eq!((at_least(dir.path()), above(dir.path(), 0)), (Ok(None), Ok(Vec::new())));
-        // As the servers write it, shortened.
+        // Abridged metadata as the servers write it.
         put("$G/streams/OLD", r#"{"name":"OLD","num_replicas":1}"#);
         assert_eq!(at_least(dir.path()), Ok(None));
         put("$G/streams/NEW", r#"{"name":"NEW","compression":"none","metadata":{"_nats.req.level":"0"}}"#);

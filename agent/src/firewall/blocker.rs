@@ -1,5 +1,6 @@
-//! Do rules of others drop what ours let in? An accept of ours does not overrule a later drop: every chain at the
-//! same hook has its say.
+//! Detects third-party firewall rules that drop traffic which the agent's rules accept.
+//!
+//! nftables evaluates every chain on a hook, so an accept in the agent's table does not override a drop in another.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,18 +11,21 @@ use super::packet::{BaseChain, Fate, Packet, Ruleset};
 use super::policy::{Policy, Who};
 use super::table;
 
-/// A chain of somebody else that drops what should come in.
+/// A third-party chain that drops traffic which the policy allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Blocker {
     pub family: String,
     pub table: String,
     pub chain: String,
-    /// The ports that cannot be reached.
+    /// The TCP ports that the chain blocks.
     pub ports: BTreeSet<u16>,
 }
 
-/// The first chain in `listing` (what `nft -j list ruleset` printed) that is certain to drop something which
-/// `policy` lets in; our own table `ours` is passed over. `own`: the node's address, whose family others use.
+/// Returns the first chain in `listing` (the output of `nft -j list ruleset`) that is certain to drop traffic which
+/// `policy` allows.
+///
+/// The agent's own table, `ours`, is skipped. `own` is the node's address. It selects the IP family of the simulated
+/// packets whose source is unknown.
 pub fn find(
     listing: &str,
     ours: &str,
@@ -47,7 +51,8 @@ fn blocker(ruleset: &Ruleset<'_>, chain: &BaseChain<'_>, packets: &[Packet]) -> 
     }
 }
 
-/// What should come in: from each peer, and from somewhere.
+/// Returns the packets that must be accepted: from each peer on restricted ports, and from an unknown source on open
+/// ports.
 fn wanted(policy: &Policy, own: Option<IpAddr>) -> Vec<Packet> {
     let from_peers = policy.peers.iter().map(|ip| (ip.is_ipv6(), Some(*ip)));
     let somewhere = own.map(|own| (own.is_ipv6(), None));
@@ -56,7 +61,7 @@ fn wanted(policy: &Policy, own: Option<IpAddr>) -> Vec<Packet> {
         let sources: Vec<_> = match &gate.who {
             Who::Nobody => continue,
             Who::Anyone => somewhere.into_iter().collect(),
-            // A node without peers is told as well: they will come.
+            // Check a node without peers too, so that the conflict is reported before peers join.
             Who::PeersAnd(_) if policy.peers.is_empty() => somewhere.into_iter().collect(),
             Who::PeersAnd(_) => from_peers.clone().collect(),
         };

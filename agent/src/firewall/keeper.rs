@@ -1,4 +1,4 @@
-//! Our rules on this machine: what stands of them, putting them right, taking them out.
+//! Reconciles the agent's firewall rules on this machine: compares them with the policy, applies it, and removes them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::tools::{ToolError, Tools};
 use super::ufw;
 use crate::fault::Fault;
 
-/// Keeps the rules known by one tag.
+/// Manages the nftables table and the ufw rules that are identified by one tag.
 #[derive(Clone)]
 pub struct Keeper {
     tag: Arc<str>,
@@ -21,8 +21,11 @@ pub struct Keeper {
     echo: Arc<Mutex<Option<Echo>>>,
 }
 
-/// How nft listed what was written, where it did so in other words: other versions may. Heard once, that may as well
-/// be what somebody changed in the same moment; heard again after the next writing, it is nft's way.
+/// A mismatch between the table that was written and how nft then listed it. Other nft versions may list it
+/// differently.
+///
+/// A single mismatch could also be a concurrent change by another process. If the next write gives the same mismatch,
+/// it is accepted as nft's normal output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Echo {
     written: Table,
@@ -31,7 +34,7 @@ struct Echo {
 }
 
 impl Echo {
-    /// After `written` was written once more, and listed as `heard`.
+    /// Returns the mismatch after `written` was written and then listed as `heard`, or `None` if the two are equal.
     fn after(last: Option<&Self>, written: Table, heard: Table) -> Option<Self> {
         let again = last.is_some_and(|last| last.written == written && last.heard == heard);
         (written != heard).then_some(Self { written, heard, again })
@@ -42,7 +45,7 @@ impl Echo {
     }
 }
 
-/// What stands of our rules, beside what should.
+/// The difference between the agent's observed and desired firewall rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     wanted: Table,
@@ -53,17 +56,17 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Is everything as it should be?
+    /// Returns whether both the nftables table and ufw are in sync with the policy.
     pub fn stands(&self) -> bool {
         self.table_stands && self.ufw.is_empty()
     }
 
-    /// How many rules of ours stand.
+    /// Returns the number of the agent's rules that exist in nftables and in an active ufw.
     pub fn rules(&self) -> usize {
         self.standing.as_ref().map_or(0, Table::rules) + self.ufw_rules
     }
 
-    /// What putting it right would change.
+    /// Describes the changes that applying the policy would make.
     pub fn changes(&self, tag: &str) -> String {
         let mut changes = Vec::new();
         match &self.standing {
@@ -98,12 +101,12 @@ impl Keeper {
         Self { tag: tag.into(), tools, echo: Arc::default() }
     }
 
-    /// By what the rules are known.
+    /// Returns the tag that identifies the agent's rules.
     pub fn tag(&self) -> &str {
         &self.tag
     }
 
-    /// Compares what stands with what `policy` calls for.
+    /// Compares the observed rules with the rules that `policy` requires.
     pub async fn compare(&self, policy: &Policy) -> Result<Comparison, Fault> {
         let wanted = Table::of(&self.tag, policy);
         let standing = self.table().await?;
@@ -113,13 +116,13 @@ impl Keeper {
         let table_stands = standing.as_ref().is_some_and(same);
         let (ufw, ufw_rules) = match self.ufw()? {
             (true, found) => (found.plan(&ufw::wanted(policy)), found.ours.len()),
-            // What is not active drops nothing, and is looked at again as soon as it is.
+            // An inactive ufw drops nothing. Its rules are compared again once it is active.
             (false, _) => (ufw::Plan::default(), 0),
         };
         Ok(Comparison { wanted, standing, table_stands, ufw, ufw_rules })
     }
 
-    /// Puts right what differs.
+    /// Applies `policy` where the rules have drifted, and returns a one-line summary.
     pub async fn enforce(&self, policy: &Policy) -> Result<String, Fault> {
         let found = self.compare(policy).await?;
         if !found.table_stands {
@@ -132,7 +135,7 @@ impl Keeper {
         Ok(format!("{} rules stand in table {FAMILY} {}", found.wanted.rules(), self.tag))
     }
 
-    /// Takes out everything of ours, and nothing else; says whether there was anything.
+    /// Removes all of the agent's rules and no others. Returns whether there was anything to remove.
     pub async fn take_out(&self) -> Result<bool, Fault> {
         let there = self.table().await?.is_some();
         if there {
@@ -143,17 +146,18 @@ impl Keeper {
         Ok(there || !plan.is_empty())
     }
 
-    /// Is anything of ours there?
+    /// Returns whether the agent's table or any of its ufw rules exists.
     pub async fn is_there(&self) -> Result<bool, Fault> {
         Ok(self.table().await?.is_some() || !self.ufw()?.1.ours.is_empty())
     }
 
-    /// A chain of somebody else that drops what `policy` lets in.
+    /// Checks that no third-party chain drops traffic which `policy` allows.
     ///
     /// # Errors
-    /// `firewall_blocked_by_other`, naming it; or why nobody can tell.
+    /// Fails with `firewall_blocked_by_other` and the name of the chain if one does. Also fails if the rule set cannot
+    /// be listed or parsed.
     pub async fn unblocked(&self, policy: &Policy, own: Option<IpAddr>) -> Result<(), Fault> {
-        // Without counters, and without what is in large sets of others.
+        // `-s` omits counters, and `-t` omits the elements of sets, which can be large in third-party tables.
         let listing = self.nft(&["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
         let Some(found) = blocker::find(&listing, &self.tag, policy, own).map_err(|err| unreadable(&err))?
         else {
@@ -188,7 +192,7 @@ impl Keeper {
         self.tools.run("nft", args, input).await
     }
 
-    /// Is ufw active, and what stands there?
+    /// Returns whether ufw is active, and its current rules.
     fn ufw(&self) -> Result<(bool, ufw::Standing), Fault> {
         let found = self.tools.ufw()?;
         Ok(found.map(|(active, text)| (active, ufw::Standing::parse(&text, &self.tag))).unwrap_or_default())

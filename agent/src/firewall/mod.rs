@@ -1,4 +1,4 @@
-//! The node's own firewall: who may connect to the forest's ports on this machine.
+//! The node's host firewall, which restricts access to the forest's ports on this machine.
 //!
 //! ```text
 //! settings, registry ──► policy ──► table   (nftables, one table of our own)
@@ -6,9 +6,10 @@
 //!                          └──────► blocker (do the rules of others drop what ours let in?)
 //! ```
 //!
-//! All of these are pure; [`keeper`] compares and acts, and [`tools`] alone runs programs. Only ports of the forest are touched, and of what leaves
-//! the machine only what goes to the metadata service: nobody is locked out of ssh, and SMB passes. The table is
-//! replaced whole, in one transaction.
+//! The modules in the diagram are pure. [`keeper`] compares and applies the rules, and only [`tools`] runs commands.
+//!
+//! Inbound rules cover only the forest's ports, and outbound rules cover only the cloud metadata service, so ssh and
+//! SMB are never blocked. The table is replaced as a whole, in one transaction.
 
 pub mod blocker;
 pub mod keeper;
@@ -18,8 +19,9 @@ pub mod table;
 pub mod tools;
 pub mod ufw;
 
-/// By what our rules are known: the table's name, and the comment of our rules in ufw. Each installation has its
-/// own, so that two agents on one machine leave each other's rules alone.
+/// Returns the tag that identifies the agent's rules: the name of the nftables table and the comment on its ufw rules.
+///
+/// Each installation has its own tag, so that two agents on one machine do not change each other's rules.
 pub fn tag(instance: &str) -> String {
     format!("forest_agent_{instance}")
 }

@@ -1,8 +1,8 @@
-//! What a listed rule set does to the first packet of a connection: for finding out whether the rules of others
-//! drop what ours let in, and for testing our own.
+//! Simulates how an nftables rule set handles the first packet of a connection, which nft itself cannot do.
 //!
-//! nft can say everything about a rule set but this. Of a rule that cannot be read (an extension of iptables, an
-//! unknown expression) it is not known whether it matches; what is said here is said only where it is certain.
+//! The simulation detects third-party rules that drop traffic which the agent accepts, and tests the agent's own rules.
+//! A rule that cannot be evaluated (an iptables extension or an unknown expression) may or may not match, so the result
+//! includes both outcomes.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,38 +10,38 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
-/// The kernel follows no more jumps than this.
+/// The kernel's maximum depth of nested jumps.
 const MOST_JUMPS: usize = 16;
 
 /// The first packet of a TCP connection from another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
-    /// Where it goes.
+    /// The destination port.
     pub port: u16,
-    /// IPv6?
+    /// Whether the packet is IPv6.
     pub v6: bool,
-    /// Where it comes from; `None`: from somewhere.
+    /// The source address, or `None` if it is unknown.
     pub from: Option<IpAddr>,
 }
 
-/// What may become of a packet: each that is possible is set.
+/// The set of possible verdicts for a packet. More than one flag is set if the outcome is uncertain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fate {
-    /// It may be let through.
+    /// The packet may be accepted.
     pub accepted: bool,
-    /// It may be dropped or rejected.
+    /// The packet may be dropped or rejected.
     pub dropped: bool,
-    /// It may come to the next rule.
+    /// The packet may continue to the next rule.
     passed: bool,
-    /// It may leave the chain for the one that jumped here.
+    /// The packet may return to the calling chain.
     returned: bool,
 }
 
 impl Fate {
     const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
-    /// It is certain to be dropped.
+    /// The packet is certain to be dropped.
     pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
-    /// It is certain to be let through.
+    /// The packet is certain to be accepted.
     pub const ACCEPTED: Self = Self { accepted: true, ..Self::NONE };
     const PASSED: Self = Self { passed: true, ..Self::NONE };
     const RETURNED: Self = Self { returned: true, ..Self::NONE };
@@ -56,24 +56,24 @@ impl Fate {
         }
     }
 
-    /// This, and where it comes to the next rule, what that one does.
+    /// Combines this verdict with that of the next rule, if the packet can reach it.
     fn then(self, next: Self) -> Self {
         if self.passed { Self { passed: false, ..self }.or(next) } else { self }
     }
 
-    /// The fate in a whole chain, as the rule sees it that jumped there.
+    /// Converts the verdict of a whole chain into the verdict of the rule that jumped to it.
     fn at_the_end(self) -> Self {
         Self { passed: self.passed || self.returned, returned: false, ..self }
     }
 }
 
-/// Does it match? `None`: it cannot be said.
+/// Whether a condition matches, or `None` if that cannot be determined.
 type Match = Option<bool>;
 
-/// A chain that the kernel itself enters.
+/// A chain that is attached to a netfilter hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseChain<'a> {
-    /// `inet`, `ip` or `ip6`.
+    /// The address family: `inet`, `ip` or `ip6`.
     pub family: &'a str,
     pub table: &'a str,
     pub name: &'a str,
@@ -82,7 +82,7 @@ pub struct BaseChain<'a> {
 
 type Place<'a> = (&'a str, &'a str, &'a str);
 
-/// A rule set as `nft -j list ruleset` prints it, made ready for questions.
+/// The output of `nft -j list ruleset`, indexed for lookups.
 #[derive(Debug, Default)]
 pub struct Ruleset<'a> {
     rules: HashMap<Place<'a>, Vec<&'a Value>>,
@@ -91,7 +91,7 @@ pub struct Ruleset<'a> {
 }
 
 impl<'a> Ruleset<'a> {
-    /// Out of its objects.
+    /// Builds the index from the objects of the listing's `nftables` array.
     pub fn of(objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let mut ruleset = Self::default();
         for object in objects {
@@ -116,7 +116,7 @@ impl<'a> Ruleset<'a> {
         ruleset
     }
 
-    /// The chains that see what comes in for this machine.
+    /// Returns the filter chains on the input hook.
     pub fn inputs(&self) -> &[BaseChain<'a>] {
         &self.inputs
     }
@@ -146,7 +146,7 @@ impl<'a> Ruleset<'a> {
         fate.at_the_end()
     }
 
-    /// What one rule does: its statements from left to right, up to one that does not match or a verdict.
+    /// Evaluates one rule's statements from left to right, until one does not match or gives a verdict.
     fn rule(&self, place: Place<'a>, expr: &'a Value, packet: &Packet, depth: usize) -> Fate {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
         let alone = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
@@ -162,8 +162,8 @@ impl<'a> Ruleset<'a> {
             let one = match kind.as_str() {
                 "counter" | "log" | "comment" => Some(true),
                 "match" => self.matches(place, inner, packet),
-                // The states of iptables, of which nft shows no more than that. Alone, that is the rule for what is
-                // established, or for what is invalid.
+                // nft shows only the name of an iptables state match, not its states. As the only condition of a rule,
+                // it is assumed to match established or invalid packets, and so not a new connection.
                 "xt" if alone && matches!(inner["name"].as_str(), Some("conntrack" | "state")) => Some(false),
                 "accept" => return given(matched, Fate::ACCEPTED),
                 "drop" | "reject" => return given(matched, Fate::DROPPED),
@@ -185,7 +185,7 @@ impl<'a> Ruleset<'a> {
         Fate::PASSED
     }
 
-    /// A map from values to verdicts.
+    /// Evaluates a verdict map.
     fn map(&self, place: Place<'a>, map: &'a Value, packet: &Packet, depth: usize) -> Fate {
         let Some(pairs) = map["data"]["set"].as_array() else { return Fate::UNKNOWN };
         let mut fate = Fate::PASSED;
@@ -220,7 +220,7 @@ impl<'a> Ruleset<'a> {
         let text = |wanted: &'static str| is(&|value| Some(value == wanted));
         if let Some(key) = left["meta"]["key"].as_str() {
             return match key {
-                // It comes from another machine; by which interface is not known.
+                // The packet comes from another machine, so the interface is unknown but is not loopback.
                 "iif" | "iifname" => is(&|value| if value == "lo" { Some(false) } else { None }),
                 "l4proto" => is(&|value| Some(value == "tcp" || *value == 6)),
                 "nfproto" => text(if packet.v6 { "ipv6" } else { "ipv4" }),
@@ -246,7 +246,7 @@ impl<'a> Ruleset<'a> {
         }
     }
 
-    /// Does any value of `right` pass the test?
+    /// Returns whether any value in `right` passes `test`.
     fn any(&self, place: Place<'a>, right: &'a Value, test: &dyn Fn(&Value) -> Match) -> Match {
         let list = match right {
             Value::Array(list) => list.as_slice(),
@@ -264,7 +264,7 @@ impl<'a> Ruleset<'a> {
         };
         let mut found = Some(false);
         for value in list {
-            // An element with a comment or a timeout is one level deeper.
+            // An element with a comment or a timeout is nested one level deeper.
             match test(value["elem"].get("val").unwrap_or(value)) {
                 Some(true) => return Some(true),
                 Some(false) => {}

@@ -1,4 +1,5 @@
-//! Who may connect to which of the forest's ports: from the settings and the registry, and nothing else.
+//! The firewall policy: the sources that may connect to each of the forest's ports, derived from the configuration and
+//! the registry.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,47 +9,49 @@ use ipnet::IpNet;
 
 use crate::settings::{EngineKind, ServerListen, Settings, Sources};
 
-/// So many addresses of nodes are let in beside the first of each: whoever reaches the share can write them.
+/// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
+/// anyone with access to the share can add addresses.
 const MOST_MORE: usize = 1024;
 
-/// Who may connect. This machine itself always may.
+/// The sources that may connect to a port. Loopback is always allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Who {
     Anyone,
-    /// The forest's other nodes, and these networks.
+    /// The forest's other nodes, plus these networks.
     PeersAnd(Vec<IpNet>),
     Nobody,
 }
 
-/// Ports with the same rule. No port is in two gates.
+/// A set of ports and the sources that may connect to them. Each port is in at most one set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gate {
-    /// What they are for, as comments of rules have it.
+    /// The purpose of the ports, used as the comment on the generated rules.
     pub name: &'static str,
     pub ports: BTreeSet<u16>,
     pub who: Who,
 }
 
-/// Everything that the firewall is to enforce.
+/// The complete policy that the firewall enforces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
     pub gates: Vec<Gate>,
-    /// Addresses of the forest's other nodes: all from which they may send.
+    /// All source addresses that the forest's other nodes may use.
     pub peers: BTreeSet<IpAddr>,
 }
 
 impl Policy {
-    /// For this node, its peers as `registry` has them; `engine_port`: where the engine says it takes clients.
+    /// Builds this node's policy, with the peers listed in `registry`. `engine_port` is the client port that the engine
+    /// reports.
     pub fn of(settings: &Settings, registry: Option<&Registry>, engine_port: Option<u16>) -> Self {
         let (listen, witness) = (settings.listen, settings.witness_listen());
         let (monitors, watched) = match &settings.firewall.monitoring_from {
             Sources::Any => (Who::Anyone, vec![listen.monitor, listen.health]),
             Sources::Nets(nets) => (Who::PeersAnd(nets.clone()), vec![listen.monitor, listen.health]),
-            // Whoever may not ask the engine is told enough by the agent.
+            // The health port stays open, so callers that cannot query the engine still get the agent's report.
             Sources::Peers(nets) => (Who::PeersAnd(nets.clone()), vec![listen.monitor]),
         };
-        // NimsForest chooses its client port itself, listens on every address and asks nobody for a password: it
-        // is as open as the settings want the client port to be.
+        // NimsForest chooses its own client port, listens on all addresses and requires no password. That port
+        // therefore gets the same access as the configured client port.
         let engine = engine_port.filter(|_| settings.engine.kind == EngineKind::Nimsforest);
         let engine = engine.map(|port| SocketAddr::new(listen.client.ip(), port));
         let clients = [Some(listen.client), Some(witness.client), engine].into_iter().flatten();
@@ -62,7 +65,7 @@ impl Policy {
                 Who::PeersAnd(Vec::new()),
             ),
             ("monitoring", ports(&watched), monitors),
-            // Where it is in the gate before, that one counts.
+            // If the monitoring rule above includes the health port, that rule takes precedence.
             ("health", ports(&[listen.health]), Who::Anyone),
             ("clients", ports(&closed), Who::Nobody),
             ("clients", ports(&open), Who::Anyone),
@@ -75,7 +78,8 @@ impl Policy {
         }
     }
 
-    /// The same where a front listens for clients from outside, who may come `from` these networks, or from everywhere.
+    /// Adds the ports of the ingress server. External clients may connect from the networks in `from`, or from anywhere
+    /// if it is `None`.
     pub fn with_front(mut self, front: ServerListen, from: Option<&[String]>) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
@@ -89,14 +93,14 @@ impl Policy {
         self
     }
 
-    /// Every port that a gate stands at.
+    /// Returns every port that the policy covers.
     #[cfg(test)]
     pub fn ports(&self) -> BTreeSet<u16> {
         self.gates.iter().flat_map(|gate| gate.ports.iter().copied()).collect()
     }
 }
 
-/// Servers on different addresses may share a port; then the first gate is the one that counts.
+/// Assigns each port to the first rule that lists it, because servers on different addresses may share a port.
 fn apart<const N: usize>(gates: [(&'static str, BTreeSet<u16>, Who); N]) -> Vec<Gate> {
     let mut taken = BTreeSet::new();
     let fresh = |(name, mut ports, who): (_, BTreeSet<u16>, _)| {
@@ -106,7 +110,8 @@ fn apart<const N: usize>(gates: [(&'static str, BTreeSet<u16>, Who); N]) -> Vec<
     gates.into_iter().filter_map(fresh).collect()
 }
 
-/// From where the forest's other nodes may come: the address of each, and as many others as are let in.
+/// Returns the allowed source addresses of the other nodes: each node's primary address, plus additional addresses up
+/// to a limit.
 pub fn peers(followed: &Followed) -> BTreeSet<IpAddr> {
     let others = &followed.others;
     let more = others.iter().flat_map(|node| &node.sends_from).take(MOST_MORE);
@@ -121,13 +126,13 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Settings of grove-node-1 with more lines.
+    /// Returns the configuration of `grove-node-1`, with the lines in `more` appended.
     pub(crate) fn settings(more: &str) -> Settings {
         let text = format!("forest_id: grove\nnode_id: grove-node-1\n{more}");
         Settings::parse(&text, Path::new("agent.yaml")).unwrap()
     }
 
-    /// A registry with these nodes of grove.
+    /// Returns a registry in which the forest `grove` has these (id, IP address) nodes.
     pub(crate) fn registry(nodes: &[(&str, &str)]) -> Registry {
         let entries: Vec<_> = nodes
             .iter()
@@ -142,7 +147,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_defaults_let_peers_route_everybody_monitor_and_nobody_be_a_client() {
+    fn defaults_open_routes_to_peers_and_monitoring_to_all_and_close_client_ports() {
         let registry =
             registry(&[("grove-node-1", "fd00::1"), ("grove-node-2", "FD00::02"), ("x", "garbage")]);
         let policy = Policy::of(&settings(""), Some(&registry), Some(4222));
@@ -158,7 +163,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_peer_comes_in_from_wherever_it_says_and_thousands_do_not() {
+    fn additional_peer_addresses_are_allowed_up_to_a_limit() {
         let entry = |n: u16| {
             let more: Vec<_> = (0..20).map(|m| format!("fd00::{n:x}:{m:x}")).collect();
             let metadata = serde_json::json!({"addresses": more.join(",")});
@@ -177,7 +182,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn monitoring_for_the_peers_leaves_health_to_everybody() {
+    fn health_port_stays_open_when_monitoring_is_restricted_to_peers() {
         let of = |list: &str| {
             let text = format!("firewall: {{ monitoring_from: [{list}] }}\n");
             let policy = Policy::of(&settings(&text), None, None);
@@ -190,14 +195,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_client_port_is_open_where_the_settings_open_it() {
+    fn client_ports_are_open_when_listening_on_all_addresses() {
         let policy = Policy::of(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
         assert_eq!([4222, 4223].map(|port| gate(&policy, port)), [Who::Anyone, Who::Anyone]);
         assert!(!policy.ports().contains(&40001));
     }
 
     #[test]
-    fn a_front_is_open_to_those_networks_and_its_routes_to_peers() {
+    fn ingress_allows_clients_from_listed_networks_and_routes_from_peers() {
         let (settings, nets) = (settings(""), ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned));
         let policy = |from| Policy::of(&settings, None, None).with_front(settings.front_listen(), from);
         assert_eq!(gate(&policy(None), 4224), Who::Anyone);
@@ -208,13 +213,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_port_that_nimsforest_chooses_is_a_client_port() {
+    fn port_chosen_by_nimsforest_is_treated_as_a_client_port() {
         let policy = Policy::of(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
         assert_eq!(gate(&policy, 40001), Who::Nobody);
     }
 
     #[test]
-    fn a_port_that_two_servers_share_has_one_gate() {
+    fn port_shared_by_two_listeners_gets_only_the_first_rule() {
         let text = "listen: { client: \"127.0.0.1:6222\", cluster: \"10.0.0.1:6222\" }\n";
         let policy = Policy::of(&settings(text), None, None);
         assert_eq!(gate(&policy, 6222), Who::PeersAnd(Vec::new()));

@@ -1,8 +1,7 @@
-//! The policy as a table of nftables, in the JSON of `nft -j`; and a table that stands, read back for comparing.
+//! Renders the policy as an nftables table in the JSON format of `nft -j`, and parses an existing table for comparison.
 //!
-//! Everything is a JSON value from the beginning: no text is ever spliced into a rule. The two sides are brought
-//! into one form (no handles, lists in order, addresses in one spelling), so that what was written compares equal
-//! to what nft lists.
+//! Rules are built as JSON values, so no text is ever spliced into a rule. Both tables are normalized (no handles,
+//! sorted lists, canonical addresses), so that the table that was written compares equal to the one that nft lists.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,10 +13,10 @@ use super::policy::{Gate, Policy, Who};
 
 /// The table's family: both IPv4 and IPv6.
 pub const FAMILY: &str = "inet";
-/// Where clouds tell a machine its user-data, secrets among them.
+/// Address and port of the cloud metadata service. It serves the machine's user data, which contains secrets.
 const METADATA: (&str, u16) = ("169.254.169.254", 80);
 
-/// A whole table, in the one form.
+/// A complete nftables table in normalized form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     name: String,
@@ -25,7 +24,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// The table `name` that enforces `policy`.
+    /// Builds the table `name` that enforces `policy`.
     pub fn of(name: &str, policy: &Policy) -> Self {
         let mut objects = vec![set(name, "peers4", policy, false), set(name, "peers6", policy, true)];
         for hook in ["input", "output", "forward"] {
@@ -45,12 +44,12 @@ impl Table {
         let stranger = matches("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
         let strangers = metadata.iter().cloned().chain([stranger]).collect();
         objects.push(rule(name, "output", "metadata, for root only", strangers, "drop"));
-        // What containers and virtual machines of this one send is nobody's here.
+        // Packets from containers and virtual machines on this host are forwarded and have no local user id.
         objects.push(rule(name, "forward", "metadata, not for guests", metadata, "drop"));
         Self { name: name.to_owned(), objects: canonical(objects) }
     }
 
-    /// The table `name` out of what `nft -j list` printed; `None`: it is not there.
+    /// Parses the table `name` from the output of `nft -j list`. Returns `None` if the output has no such table.
     pub fn parse(name: &str, listing: &str) -> Result<Option<Self>, serde_json::Error> {
         let listing: Value = serde_json::from_str(listing)?;
         let mut found = false;
@@ -67,18 +66,18 @@ impl Table {
         Ok(found.then(|| Self { name: name.to_owned(), objects: canonical(objects) }))
     }
 
-    /// How many rules it has.
+    /// Returns the number of rules in the table.
     pub fn rules(&self) -> usize {
         self.objects.iter().filter(|object| object.get("rule").is_some()).count()
     }
 
-    /// The addresses that it takes for the forest's other nodes.
+    /// Returns the addresses in the table's peer sets.
     pub fn peers(&self) -> BTreeSet<&str> {
         let sets = self.objects.iter().filter_map(|object| object["set"]["elem"].as_array());
         sets.flatten().filter_map(Value::as_str).collect()
     }
 
-    /// One transaction that puts it in the place of whatever has its name.
+    /// Returns a transaction that atomically replaces any table of the same name with this one.
     pub fn transaction(&self) -> String {
         let objects = self.objects.iter().map(|object| json!({"add": object}));
         let commands: Vec<_> =
@@ -87,12 +86,12 @@ impl Table {
     }
 }
 
-/// One transaction after which no table `name` is there, whether there was one or not.
+/// Returns a transaction that deletes the table `name`. It also succeeds if the table does not exist.
 pub fn removal(name: &str) -> String {
     json!({"nftables": replaced(name)}).to_string()
 }
 
-/// Only a table that is there can be deleted: so it is made first.
+/// Returns the commands that delete a table. They add it first, because deleting a missing table fails.
 fn replaced(name: &str) -> [Value; 2] {
     [add_table(name), json!({"delete": {"table": {"family": FAMILY, "name": name}}})]
 }
@@ -112,7 +111,8 @@ fn set(table: &str, name: &str, policy: &Policy, v6: bool) -> Value {
     json!({"set": set})
 }
 
-/// The rules of one gate: whom it lets in, then everybody else. Where everybody may pass there is no rule.
+/// Returns the rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open to all
+/// get no rules.
 fn gate_rules(table: &str, gate: &Gate) -> Vec<Value> {
     let ports = || matches("==", &payload("tcp", "dport"), &json!({"set": gate.ports}));
     let rule = |who: Option<Value>, verdict| {
@@ -156,7 +156,8 @@ fn matches(op: &str, left: &Value, right: &Value) -> Value {
     json!({"match": {"op": op, "left": left, "right": right}})
 }
 
-/// Sets, then chains, then rules, each chain's in their order; what is foreign to us behind them.
+/// Normalizes the objects and sorts them: sets, chains, rules, then any other kind. Rules keep their order within a
+/// chain.
 fn canonical(objects: Vec<Value>) -> Vec<Value> {
     let mut objects: Vec<Value> = objects.into_iter().map(plain).collect();
     objects.sort_by_cached_key(|object| {
@@ -168,7 +169,7 @@ fn canonical(objects: Vec<Value>) -> Vec<Value> {
     objects
 }
 
-/// Without handles, with lists that have no order in one, and addresses in one spelling.
+/// Normalizes a value: removes handles, sorts unordered lists and rewrites addresses in canonical form.
 fn plain(value: Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -180,7 +181,7 @@ fn plain(value: Value) -> Value {
                 }
             }
             match map.get("set") {
-                // nft lists a set of one as the one.
+                // nft lists a single-element set as the bare element.
                 Some(Value::Array(list)) if list.len() == 1 => list[0].clone(),
                 _ => Value::Object(map),
             }

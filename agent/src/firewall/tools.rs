@@ -1,4 +1,4 @@
-//! The programs `nft` and `ufw`, and ufw's files: all that the firewall needs of the machine.
+//! The firewall's interface to the system: runs `nft` and `ufw`, and reads ufw's files.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -14,41 +14,41 @@ use tokio::process::Command;
 
 use crate::fault::{Fault, chain};
 
-/// How long one of them may take. nft answers within milliseconds, ufw within half a second.
+/// Timeout for one command. nft normally finishes within milliseconds, and ufw within half a second.
 const DEADLINE: Duration = Duration::from_secs(15);
-/// Where ufw says whether it is enabled.
+/// The file that records whether ufw is enabled.
 const UFW_CONF: &str = "/etc/ufw/ufw.conf";
-/// Where it keeps its rules.
+/// The files in which ufw stores its rules.
 const UFW_RULES: [&str; 2] = ["/etc/ufw/user.rules", "/etc/ufw/user6.rules"];
 
-/// Why a program did not do as it was asked.
+/// A failure to run `nft` or `ufw`.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
-    /// It is not in PATH.
+    /// The binary is not in `PATH`.
     #[error("{program} is not installed")]
     Missing { program: &'static str },
-    /// It could not be run.
+    /// The binary could not be run.
     #[error("failed to run {}", program.display())]
     Run { program: PathBuf, source: io::Error },
-    /// It did not end.
+    /// The command timed out.
     #[error("`{program} {args}` did not end within {} s", DEADLINE.as_secs())]
     Overdue {
         program: &'static str,
-        /// What it was asked.
+        /// The command's arguments.
         args: String,
     },
     #[error("`{program} {args}` refused: {said}")]
     Refused {
         program: &'static str,
-        /// What it was asked.
+        /// The command's arguments.
         args: String,
-        /// The first line that it said.
+        /// The first non-empty line of the command's stderr.
         said: String,
     },
 }
 
 impl ToolError {
-    /// Is what was asked for not there?
+    /// Returns whether the command failed because the requested object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { said, .. } if said.contains("No such file or directory"))
     }
@@ -70,16 +70,16 @@ impl ToolError {
 }
 
 impl From<ToolError> for Fault {
-    /// The sentence may name addresses of other nodes.
+    /// Hides the message from untrusted callers, because it may contain the addresses of other nodes.
     fn from(err: ToolError) -> Self {
         let reason = err.reason();
         Self::new(reason, chain(&err)).withhold(reason.meaning().trim())
     }
 }
 
-/// What the firewall needs of the machine.
+/// The system operations that the firewall needs.
 pub trait Tools: Send + Sync {
-    /// Runs `program` with `args` and `input`; what it printed.
+    /// Runs `program` with `args`, writes `input` to its stdin, and returns its stdout.
     fn run(
         &self,
         program: &'static str,
@@ -87,10 +87,10 @@ pub trait Tools: Send + Sync {
         input: String,
     ) -> BoxFuture<'static, Result<String, ToolError>>;
 
-    /// Is ufw there and enabled, and the text of all its rules; `None`: it was never installed.
+    /// Returns whether ufw is enabled and the text of all its rules, or `None` if ufw was never installed.
     ///
     /// # Errors
-    /// Its files are there and cannot be read.
+    /// Fails if ufw's files exist but cannot be read.
     fn ufw(&self) -> Result<Option<(bool, String)>, Fault>;
 }
 
@@ -100,7 +100,7 @@ pub struct System {
 }
 
 impl System {
-    /// Programs are looked up in `path`.
+    /// Creates an instance that looks up binaries in `path`, a value of the `PATH` variable.
     pub fn new(path: Option<&OsStr>) -> Self {
         Self { path: path.map(ToOwned::to_owned) }
     }
@@ -157,7 +157,7 @@ async fn finish(mut command: Command, input: String) -> io::Result<std::process:
     let stdin = child.stdin.take();
     let feed = async {
         if let Some(mut stdin) = stdin {
-            // One that ends without reading says why itself.
+            // Ignore write errors: a command that exits without reading its input reports the cause on stderr.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
     };
@@ -177,7 +177,7 @@ fn read(path: &Path) -> Result<Option<String>, Fault> {
     }
 }
 
-/// The first line with words in it, without what nft says of its own place.
+/// Returns the first non-empty line of `stderr`, without nft's location and `Error:` prefixes.
 fn first_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("it did not say why");
@@ -188,9 +188,9 @@ fn first_line(stderr: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// What nft 1.0.6 said, in each of these situations.
+    /// The messages are real output of nft 1.0.6.
     #[test]
-    fn what_nft_says_is_told_apart() {
+    fn nft_error_messages_map_to_reason_codes() {
         for (said, reason) in [
             (
                 "mnl.c:60: Unable to initialize Netlink socket: Protocol not supported\n",
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_is_looked_up_and_its_words_are_kept() {
+    async fn run_looks_up_the_binary_in_path_and_captures_its_output() {
         let system = System::new(Some(OsStr::new("/nowhere:/usr/bin:/bin")));
         let said = system.run("cat", &["-"], "x".repeat(1 << 20)).await.unwrap();
         assert_eq!(said.len(), 1 << 20);

@@ -1,8 +1,8 @@
-//! ufw's own rules, where it is active: its chains drop what they do not know, whatever our table lets in.
+//! Plans the agent's rules in ufw. An active ufw drops unknown traffic even if the agent's nftables table accepts it.
 //!
-//! What stands is read from ufw's file of rules, in which every rule has a line of its own (`### tuple ###`); what
-//! is to change goes through the program `ufw`. Only rules with our comment are taken out, and none is added where
-//! a person has made the same one.
+//! Current rules are read from ufw's rule files, which have one `### tuple ###` line per rule. Changes are made with
+//! the `ufw` command. Only rules with the agent's comment are deleted, and a rule is not added if the operator has
+//! already created the same one.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,29 +14,29 @@ use super::policy::{Policy, Who};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     pub ports: BTreeSet<u16>,
-    /// From there; `None`: from everywhere.
+    /// The source network, or `None` for any source.
     pub from: Option<IpNet>,
 }
 
-/// What is to be done with ufw.
+/// The rules to add to and delete from ufw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     pub add: BTreeSet<Rule>,
-    /// Rules of ours to be taken out.
+    /// The agent's rules that must be deleted.
     pub delete: BTreeSet<Rule>,
 }
 
-/// The rules of ufw as they stand.
+/// The current rules of ufw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// With our comment.
+    /// Rules that have the agent's comment.
     pub ours: BTreeSet<Rule>,
-    /// Of anybody else.
+    /// Rules that do not have the agent's comment.
     pub others: BTreeSet<Rule>,
 }
 
 impl Standing {
-    /// Out of the text of user.rules and user6.rules; ours are those with the comment `tag`.
+    /// Parses the text of `user.rules` and `user6.rules`. Rules with the comment `tag` belong to the agent.
     pub fn parse(text: &str, tag: &str) -> Self {
         let comment = const_hex::encode(tag);
         let mut standing = Self::default();
@@ -48,7 +48,7 @@ impl Standing {
         standing
     }
 
-    /// What has to change so that `wanted` stands, and nothing else of ours.
+    /// Returns the changes that add the missing rules of `wanted` and delete all other rules of the agent.
     pub fn plan(&self, wanted: &BTreeSet<Rule>) -> Plan {
         let add = wanted.iter().filter(|rule| !self.ours.contains(rule) && !self.others.contains(rule));
         Plan { add: add.cloned().collect(), delete: self.ours.difference(wanted).cloned().collect() }
@@ -60,7 +60,7 @@ impl Plan {
         self.add.is_empty() && self.delete.is_empty()
     }
 
-    /// The command lines, after `ufw`: what is let in first.
+    /// Returns the arguments of each `ufw` command to run. Additions come before deletions.
     pub fn commands(&self, tag: &str) -> Vec<Vec<String>> {
         let words = |text: String| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let add = self.add.iter().map(|rule| words(format!("{} comment {tag}", rule.words())));
@@ -70,7 +70,7 @@ impl Plan {
 }
 
 impl Rule {
-    /// In ufw's language; numbers and addresses alone come from outside.
+    /// Formats the rule in ufw syntax. Only numbers and addresses are interpolated.
     fn words(&self) -> String {
         let ports: Vec<_> = self.ports.iter().map(ToString::to_string).collect();
         let from = self.from.map_or_else(|| "any".to_owned(), |net| net.to_string());
@@ -78,7 +78,7 @@ impl Rule {
     }
 }
 
-/// The rules that let in whom `policy` lets in.
+/// Returns the ufw rules that allow the sources which `policy` allows.
 pub fn wanted(policy: &Policy) -> BTreeSet<Rule> {
     let mut rules = BTreeSet::new();
     for gate in &policy.gates {
@@ -94,8 +94,11 @@ pub fn wanted(policy: &Policy) -> BTreeSet<Rule> {
     rules
 }
 
-/// `allow tcp 8222,8223 0.0.0.0/0 any 10.0.0.0/8 in comment=…`: to ports, to, from port, from. What is not a rule
-/// as we make them is none. A rule for everybody stands twice, once a family, and is one as long as either is there.
+/// Parses a tuple such as `allow tcp 8222,8223 0.0.0.0/0 any 10.0.0.0/8 in comment=…` into a rule and its comment. The
+/// fields after the protocol are destination ports, destination, source port and source.
+///
+/// Returns `None` for a form of rule that the agent does not create. ufw stores a rule for any source twice, once per
+/// IP family. Either line counts as the rule.
 fn parse(tuple: &str) -> Option<(Rule, Option<&str>)> {
     let words: Vec<_> = tuple.split_whitespace().collect();
     let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = words.as_slice() else {
@@ -118,7 +121,7 @@ mod tests {
     use super::*;
 
     const TAG: &str = "forest_agent_ab";
-    /// As ufw 0.36.2 wrote it.
+    /// A rule file as written by ufw 0.36.2.
     const RULES: &str = "*filter
 ### RULES ###
 
@@ -138,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_read_and_ours_told_from_those_of_others() {
+    fn parse_separates_agent_rules_from_third_party_rules() {
         let standing = Standing::parse(RULES, TAG);
         let ours = [rule(&[8222, 8223], "10.0.0.0/8"), rule(&[6222, 6223], "fd00::7/128")];
         assert_eq!(standing.ours, BTreeSet::from(ours));
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_allowed_already_is_neither_added_nor_taken_out() {
+    fn plan_neither_adds_nor_deletes_a_rule_that_the_operator_created() {
         let standing = Standing::parse(RULES, TAG);
         let wanted = BTreeSet::from([rule(&[6222], "any"), rule(&[6222, 6223], "fd00::8/128")]);
         let plan = standing.plan(&wanted);
@@ -165,9 +168,9 @@ mod tests {
     }
 
     proptest! {
-        /// Only TCP to ports of ours is ever allowed, and every peer may come to the routes.
+        /// The rules allow only TCP to the forest's ports, and every peer can reach the route port.
         #[test]
-        fn only_our_ports_and_every_peer(peers in proptest::collection::btree_set(any::<IpAddr>(), 0..6)) {
+        fn desired_rules_cover_only_forest_ports_and_allow_every_peer(peers in proptest::collection::btree_set(any::<IpAddr>(), 0..6)) {
             let nodes: Vec<_> =
                 peers.iter().enumerate().map(|(n, ip)| (format!("n-{n}"), ip.to_string())).collect();
             let nodes: Vec<_> = nodes.iter().map(|(id, ip)| (id.as_str(), ip.as_str())).collect();

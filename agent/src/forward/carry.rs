@@ -1,4 +1,4 @@
-//! One connection's bytes, both ways, unread. A quiet one holds no buffer.
+//! Relays one connection in both directions without parsing the data. An idle connection holds no buffer.
 
 use std::io;
 use std::time::Duration;
@@ -8,17 +8,17 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
-/// Bytes that are under way at once, each way.
+/// Buffer size per direction, in bytes.
 const BUFFER: usize = 16 << 10;
 
-/// How long a connection is borne with.
+/// Timeouts of a proxied connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Patience {
-    /// Until the engine takes it.
+    /// Timeout for connecting to the engine.
     pub(super) connect: Duration,
-    /// With one who takes nothing of what is there for him; a NATS server waits for 10 s.
+    /// Timeout for a write to a peer that does not read. A NATS server uses 10 s.
     pub(super) stuck: Duration,
-    /// With one half, once the other has ended.
+    /// Maximum time that one direction stays open after the other has closed.
     pub(super) half: Duration,
 }
 
@@ -29,7 +29,7 @@ impl Default for Patience {
     }
 }
 
-/// Carries bytes between the two until both have ended, or one is of no use any more.
+/// Relays data between the two sockets until both directions have closed, or one fails or times out.
 pub(super) async fn carry(
     client: &mut TcpStream,
     engine: &mut TcpStream,
@@ -39,7 +39,7 @@ pub(super) async fn carry(
     let asked = pass(from_client, to_engine, patience.stuck);
     let told = pass(from_engine, to_client, patience.stuck);
     tokio::pin!(asked, told);
-    // Who has said his last may still listen, but not for ever.
+    // A peer that has closed its sending side may still receive, but only for a limited time.
     let rest = tokio::select! {
         ended = &mut asked => { ended?; timeout(patience.half, told).await }
         ended = &mut told => { ended?; timeout(patience.half, asked).await }
@@ -47,7 +47,7 @@ pub(super) async fn carry(
     rest.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Passes on what comes, until its end, and the end too.
+/// Copies data in one direction until EOF, then shuts down the receiving socket's write side.
 async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, stuck: Duration) -> io::Result<()> {
     loop {
         from.readable().await?;

@@ -1,6 +1,6 @@
-//! A client port that stays. NimsForest takes its clients at another port after each start; while it runs, the agent
-//! listens where `listen.client` says and forwards the bytes, unread, to the port of the day. Where a plain nats-server
-//! runs, that listens there itself.
+//! Proxy that gives NimsForest a stable client port. NimsForest picks a new port at every start. While it runs, the
+//! agent listens on `listen.client` and relays connections to that port without parsing them. A standby server listens
+//! on `listen.client` itself.
 //!
 //! ```text
 //!   clients ──► listen.client ──► port ──► carry ──► NimsForest's port
@@ -8,8 +8,8 @@
 //!      the driver's snapshots ─────┘   (which process, and where it takes clients)
 //! ```
 //!
-//! It has a thread of its own, so that no flood of messages makes the agent late. Nothing listens here but while
-//! NimsForest runs: before any program is started in its place, [`Release`] has given the port back.
+//! The proxy runs on its own thread, so that heavy traffic cannot delay the agent. It listens only while NimsForest
+//! runs. [`Release`] frees the port before another process is started in its place.
 
 mod carry;
 mod port;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::port::{Limits, Port};
 use crate::node::Snapshot;
 
-/// Why clients are not let in; `None`: they are, or there is nobody to forward them to.
+/// The reason why the proxy cannot accept clients. It is `None` if the proxy works or has no target.
 pub type Trouble = watch::Receiver<Option<Arc<str>>>;
 
 type Orders = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
@@ -37,12 +37,13 @@ pub struct Forwarder {
     trouble: Trouble,
 }
 
-/// Asks for the port.
+/// Handle for making the proxy release its port.
 #[derive(Debug, Clone)]
 pub struct Release(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
 impl Forwarder {
-    /// Forwards from `listen` to where the snapshots say, until `stop`.
+    /// Starts the proxy thread, which relays from `listen` to the target in the latest snapshot until `stop` is
+    /// cancelled.
     pub fn start(
         listen: SocketAddr,
         snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -63,7 +64,7 @@ impl Forwarder {
         Ok(Self { thread, orders, trouble })
     }
 
-    /// By which the port is asked for.
+    /// Returns a handle for making the proxy release its port.
     pub fn release(&self) -> Release {
         Release(self.orders.clone())
     }
@@ -72,33 +73,33 @@ impl Forwarder {
         self.trouble.clone()
     }
 
-    /// Waits for the end, which `stop` brings at once.
+    /// Waits for the proxy thread to exit, which it does as soon as `stop` is cancelled.
     pub async fn stopped(self) {
-        // A thread that has panicked has ended too, and has said so.
+        // A panic has already been printed, and the thread has ended either way.
         let _ = tokio::task::spawn_blocking(|| self.thread.join()).await;
     }
 }
 
 impl Release {
-    /// Returns once nothing of this agent listens at the port, until another process takes clients. Blocks, for no longer
-    /// than a task of the forwarder runs.
+    /// Blocks until the proxy has closed its port, which takes no longer than one of its tasks runs. The port stays
+    /// closed until a new NimsForest process accepts clients.
     pub fn wait(&self) {
         let (done, released) = oneshot::channel();
-        // A forwarder that has ended holds no port.
+        // A proxy that has exited holds no port.
         if self.0.send(done).is_ok() {
             let _ = released.blocking_recv();
         }
     }
 }
 
-/// Listens as long as there is a process to forward to; ends with the driver.
+/// Runs the proxy, listening whenever there is a target. Returns when the reconciler exits.
 async fn keep(port: &Port, mut snapshots: watch::Receiver<Arc<Snapshot>>, mut orders: Orders) {
-    // Nobody is sent there any more, whatever a snapshot of before says.
+    // Pid for which the port was released. It is ignored even if a stale snapshot still names it.
     let mut released = None;
     loop {
         let told = snapshots.borrow_and_update().onward;
         let onward = told.filter(|onward| Some(onward.pid) != released);
-        // Dropped before an arm's body is run: by then the port is free.
+        // `select!` drops the forwarding future before it runs a branch, so the port is closed by then.
         let order = tokio::select! {
             never = port.forward(onward) => match never {},
             changed = snapshots.wait_for(|snapshot| snapshot.onward != told) => match changed {
@@ -109,7 +110,7 @@ async fn keep(port: &Port, mut snapshots: watch::Receiver<Arc<Snapshot>>, mut or
         };
         if let Some(done) = order {
             released = told.map(|onward| onward.pid).or(released);
-            // Whoever asked may have given up.
+            // The requester may no longer be waiting.
             let _ = done.send(());
         }
     }

@@ -1,4 +1,4 @@
-//! The port: who is let in, and how many.
+//! The proxy's listener: accepts clients up to a connection limit.
 
 use std::convert::Infallible;
 use std::io;
@@ -15,38 +15,39 @@ use tokio::time::sleep;
 use super::carry::{Patience, carry};
 use crate::node::Onward;
 
-/// So many may wait to be taken.
+/// Listen backlog.
 const WAITING: u32 = 1024;
-/// Between two tries to listen where another program does.
+/// Interval between attempts to bind a port that is in use.
 const RETRY: Duration = Duration::from_millis(250);
-/// After a connection could not be taken for want of something that others may give back.
+/// Delay after a failed accept, which usually means a temporary shortage of resources.
 const PAUSE: Duration = Duration::from_millis(500);
-/// What a NATS server says to one too many; clients know it.
+/// The error that a NATS server sends at its connection limit. Clients recognize it.
 const FULL: &[u8] = b"-ERR 'maximum connections exceeded'\r\n";
 
-/// What the port bears.
+/// Limits of the listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Limits {
-    /// Connections at the same time; each takes two descriptors, and memory only for what is under way.
+    /// Maximum number of concurrent connections. Each uses two file descriptors, and buffers only data in flight.
     pub(super) connections: usize,
-    /// With each.
+    /// Timeouts of each connection.
     pub(super) patience: Patience,
 }
 
 impl Limits {
-    /// For a process that may have `descriptors`: three quarters are for others.
+    /// Returns the limits for a process with at most `descriptors` open files. Three quarters of them are left for
+    /// other uses.
     fn with(descriptors: u64) -> Self {
         let connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
         Self { connections, patience: Patience::default() }
     }
 
-    /// Those for this process.
+    /// Returns the limits for this process, derived from `RLIMIT_NOFILE`.
     pub(super) fn of_process() -> Self {
         Self::with(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 }
 
-/// Where clients come.
+/// The port to which clients connect.
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) listen: SocketAddr,
@@ -55,7 +56,8 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Forwards whoever comes, for ever; dropped, it closes the port and every connection.
+    /// Accepts clients and relays them to `onward` indefinitely. Dropping the future closes the port and all
+    /// connections.
     pub(super) async fn forward(&self, onward: Option<Onward>) -> Infallible {
         let Some(onward) = onward else {
             self.trouble.send_if_modified(|trouble| trouble.take().is_some());
@@ -77,7 +79,7 @@ impl Port {
                             }
                         });
                     }
-                    // Who connected was gone before it was taken.
+                    // The client disconnected before it was accepted.
                     Err(err) if err.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(err) => {
                         tracing::warn!("no client can be taken at {}: {err}; trying again", self.listen);
@@ -89,7 +91,7 @@ impl Port {
         }
     }
 
-    /// Listens, as soon as no other program does.
+    /// Binds the port, retrying until it succeeds.
     async fn open(&self) -> TcpListener {
         loop {
             match listen(self.listen) {
@@ -113,14 +115,14 @@ impl Port {
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Connections of before may linger.
+    // Earlier connections may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(WAITING)
 }
 
 fn refuse(client: &TcpStream) {
-    // One who does not hear it finds the connection closed.
+    // If the write fails, the client just sees the connection close.
     let _ = client.try_write(FULL);
 }
 

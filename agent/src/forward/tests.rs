@@ -8,10 +8,10 @@ use super::*;
 use crate::health::some_snapshot;
 use crate::node::Onward;
 
-/// A bound on what comes at once.
+/// Timeout for operations that should complete immediately.
 const HANG: Duration = Duration::from_secs(30);
 
-/// An engine that says who it is, then gives back what it is told. It ends with the test.
+/// Starts a fake engine that sends its name and then echoes its input. It runs until the test process exits.
 fn engine(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap();
@@ -20,7 +20,7 @@ fn engine(name: &'static str) -> SocketAddr {
             let mut client = client.unwrap();
             thread::spawn(move || {
                 client.write_all(name.as_bytes()).unwrap();
-                // Whoever goes away in the middle is none of its business.
+                // Ignore clients that disconnect midway.
                 let _ = io::copy(&mut client.try_clone().unwrap(), &mut client);
             });
         }
@@ -28,7 +28,7 @@ fn engine(name: &'static str) -> SocketAddr {
     at
 }
 
-/// A free address that others may take meanwhile only by chance.
+/// Returns an address that is currently free. Another process is unlikely to take it before it is used.
 fn free() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
@@ -52,7 +52,7 @@ impl Set {
         self.snapshots.send_modify(|snapshot| Arc::make_mut(snapshot).onward = Some(Onward { pid, at }));
     }
 
-    /// Connects as soon as that can be done, and hears what the engine is called.
+    /// Connects as soon as the proxy listens, and checks that the engine `name` responds.
     fn client(&self, name: &str) -> TcpStream {
         let mut client = until(|| TcpStream::connect(self.listen).ok());
         client.set_read_timeout(Some(HANG)).unwrap();
@@ -85,7 +85,7 @@ fn is_closed(mut client: TcpStream) -> bool {
 }
 
 #[test]
-fn bytes_pass_unread_and_each_half_ends_by_itself() {
+fn proxy_relays_data_unchanged_and_supports_half_close() {
     let set = Set::new(free());
     assert!(TcpStream::connect(set.listen).is_err(), "with nobody to forward to nothing listens");
     set.runs(1, engine("one"));
@@ -103,13 +103,13 @@ fn bytes_pass_unread_and_each_half_ends_by_itself() {
 }
 
 #[test]
-fn the_next_engine_is_found_and_what_hung_on_the_last_ends() {
+fn proxy_switches_to_a_new_engine_and_closes_old_connections() {
     let set = Set::new(free());
     set.runs(1, engine("one"));
     let first = set.client("one");
     set.runs(2, engine("two"));
     assert!(is_closed(first));
-    // One that connects in that very moment is closed as well; the next try comes to the new one.
+    // A client that connects during the switch is disconnected too. Its next attempt reaches the new engine.
     until(|| {
         let mut client = TcpStream::connect(set.listen).ok()?;
         let mut heard = [0; 3];
@@ -118,23 +118,23 @@ fn the_next_engine_is_found_and_what_hung_on_the_last_ends() {
 }
 
 #[test]
-fn a_port_that_is_asked_for_is_free_when_the_answer_comes() {
+fn port_is_free_when_the_release_returns() {
     let set = Set::new(free());
     for pid in 1..50 {
         set.runs(pid, engine("one"));
         let client = set.client("one");
         set.forwarder.release().wait();
-        // As a NATS server listens: beside connections of before, never beside a listener.
+        // Bind as a NATS server does. That works despite lingering connections, but not while another listener exists.
         let taken = TcpListener::bind(set.listen).unwrap();
         assert!(is_closed(client));
         drop(taken);
     }
-    // The last snapshot names one that has ended.
+    // The last snapshot still names the released process.
     assert!(TcpStream::connect(set.listen).is_err());
 }
 
 #[test]
-fn a_port_that_another_program_holds_is_complained_of_and_taken_later() {
+fn port_in_use_is_reported_and_bound_once_it_is_free() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let set = Set::new(other.local_addr().unwrap());
     let trouble = set.forwarder.trouble();
@@ -147,7 +147,8 @@ fn a_port_that_another_program_holds_is_complained_of_and_taken_later() {
     assert_eq!(*trouble.borrow(), None);
 }
 
-/// Serves from a port with these limits to `engine`; where, and what keeps it going.
+/// Starts a listener with these limits that relays to `engine`. Returns its address and the runtime that keeps it
+/// running.
 fn port(limits: Limits, engine: SocketAddr) -> (SocketAddr, tokio::runtime::Runtime) {
     let (listen, (trouble, _)) = (free(), watch::channel(None));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -158,7 +159,7 @@ fn port(limits: Limits, engine: SocketAddr) -> (SocketAddr, tokio::runtime::Runt
 }
 
 #[test]
-fn one_too_many_is_told_so_in_words_that_clients_know() {
+fn client_over_the_limit_gets_the_nats_max_connections_error() {
     let (listen, _runtime) = port(Limits { connections: 2, patience: Patience::default() }, engine("one"));
     let connect = || until(|| TcpStream::connect(listen).ok());
     let mut guests: Vec<TcpStream> = (0..2).map(|_| connect()).collect();
@@ -168,18 +169,18 @@ fn one_too_many_is_told_so_in_words_that_clients_know() {
     let mut said = String::new();
     connect().read_to_string(&mut said).unwrap();
     assert_eq!(said, "-ERR 'maximum connections exceeded'\r\n");
-    // Who goes makes room.
+    // A disconnect frees a slot.
     guests.pop();
     until(|| connect().read_exact(&mut [0; 3]).ok());
 }
 
 #[test]
-fn who_takes_nothing_is_given_up_and_keeps_nobody_waiting() {
+fn client_that_does_not_read_is_disconnected_without_blocking_others() {
     let short = Duration::from_millis(300);
     let patience = Patience { stuck: short, half: short, ..Patience::default() };
     let (listen, _runtime) = port(Limits { connections: 10, patience }, engine("one"));
     let stuck = until(|| TcpStream::connect(listen).ok());
-    // He sends for ever and reads nothing of what comes back.
+    // This client sends endlessly and never reads the echo.
     let mut writer = stuck.try_clone().unwrap();
     let cut = thread::spawn(move || while writer.write_all(&[0; 65536]).is_ok() {});
     let mut other = TcpStream::connect(listen).unwrap();

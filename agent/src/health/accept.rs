@@ -1,5 +1,5 @@
-//! The loop that takes connections: so many and no more, each for as long as something comes of it. It speaks HTTP/1
-//! alone. Whatever comes in at the port, the agent keeps the memory and the descriptors that its work needs.
+//! Accept loop of the health port, which serves only HTTP/1. It limits the number of connections and times out idle
+//! ones, so that no traffic can exhaust the memory or descriptors that the agent needs.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -25,16 +25,16 @@ use super::guests::{Guests, Places, Room};
 use super::patience::{Patience, Patient};
 use super::tls::{HANDSHAKE, Tls};
 
-/// The most bytes of a request's head.
+/// Maximum size of a request head, in bytes.
 const HEAD: usize = 16 << 10;
 
-/// So many may wait to be taken; the system may allow fewer.
+/// Listen backlog. The kernel may cap it at a lower value.
 const WAITING: u32 = 4096;
 
-/// After a connection could not be taken for want of something that others may give back.
+/// Delay after an accept error that may be a temporary shortage of resources.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a port bears.
+/// Connection limits and timeouts of the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Limits {
     places: Places,
@@ -42,8 +42,8 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Those of the agent's port, for a process that may have `descriptors`. Half of them are not for connections:
-    /// starting the engine, the share and the registry need some, however many people ask for /health.
+    /// Returns the limits for a process that may open `descriptors` descriptors. At least half are reserved for the
+    /// engine, the share and the registry, however many clients request `/health`.
     fn with(descriptors: u64) -> Self {
         let half = usize::try_from(descriptors / 2).unwrap_or(usize::MAX);
         Self {
@@ -52,24 +52,23 @@ impl Limits {
         }
     }
 
-    /// Those for this process.
+    /// Returns the limits for this process's descriptor limit.
     pub(super) fn of_process() -> Self {
-        // No limit at all is told as none.
+        // `None` means unlimited.
         Self::with(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 }
 
-/// Listens on `address`, with room for the many who come at the same moment: whoever finds none asks again only after a
-/// second.
+/// Listens on `address` with a large backlog, because a client that finds the backlog full retries only after a second.
 pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // The connections of the agent before may linger.
+    // Connections of the previous agent may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(WAITING)
 }
 
-/// Serves `app` to whoever connects, for ever; dropped, it closes every connection.
+/// Serves `app` forever. Dropping the future closes all connections.
 pub(super) async fn accept(listener: TcpListener, app: Router, tls: Tls, limits: Limits) -> Infallible {
     let mut port = Port::new(limits, app, tls);
     loop {
@@ -87,13 +86,13 @@ pub(super) async fn accept(listener: TcpListener, app: Router, tls: Tls, limits:
     }
 }
 
-/// Who connected was gone before it was taken.
+/// Returns whether an accept error means that the client disconnected before it was accepted.
 fn is_of_the_caller(err: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// Who is connected, and the tasks that serve them.
+/// The open connections and the tasks that serve them.
 struct Port {
     guests: Guests<Id>,
     handles: HashMap<Id, AbortHandle>,
@@ -109,7 +108,7 @@ impl Port {
         Self { guests, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
     }
 
-    /// Serves one more; where there is no place for it, another is closed.
+    /// Serves a new connection, closing another one if a limit is reached.
     async fn take(&mut self, stream: TcpStream, from: SocketAddr) {
         while let Some(ended) = self.tasks.try_join_next_with_id() {
             self.ended(ended);
@@ -123,7 +122,7 @@ impl Port {
                 self.guests.leave(other);
             }
         }
-        // Whoever had to go gives the descriptor back before the next one comes.
+        // Wait until the evicted connection has released its descriptor.
         while self.tasks.len() >= self.limits.places.all {
             let Some(ended) = self.tasks.join_next_with_id().await else { break };
             self.ended(ended);
@@ -143,7 +142,7 @@ impl Port {
 
 async fn serve(stream: TcpStream, from: SocketAddr, app: Router, tls: Tls, patience: Patience) {
     let mut first = [0];
-    // Whoever says nothing is waited for as between two requests.
+    // A client that sends nothing gets the idle timeout.
     let begins = timeout(patience.idle, stream.peek(&mut first)).await;
     if !matches!(begins, Ok(Ok(1))) {
         return;
@@ -166,7 +165,7 @@ async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin, from: SocketAddr, ap
         app.call(request)
     });
     let mut http = http1::Builder::new();
-    // Its own time for the head would count idle time as well: `Patient` has them apart.
+    // Disable hyper's header timeout, because it includes idle time. The stream wrapper times the two separately.
     http.max_buf_size(HEAD).header_read_timeout(None);
     let served = http.serve_connection(TokioIo::new(stream), service).await;
     if let Err(err) = served {

@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use super::*;
 use crate::jetstream::monitor::install_crypto;
 
-/// A bound that only a hang reaches.
+/// A timeout that only a hung test reaches.
 const HANG: Duration = Duration::from_secs(60);
 const ASK: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 
-/// A port that never tires unless told otherwise.
+/// A test server with configurable limits and timeouts.
 struct Served {
     at: SocketAddr,
     task: tokio::task::JoinHandle<Infallible>,
@@ -25,7 +25,7 @@ impl Served {
         Self::certified(all, each, patience, "/nowhere".into()).await
     }
 
-    /// One that shows the certificate in this file.
+    /// Starts a server that uses the certificate in the given file.
     async fn certified(all: usize, each: usize, patience: Patience, certificate: PathBuf) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let at = listener.local_addr().unwrap();
@@ -52,14 +52,14 @@ fn patience(request: Duration, idle: Duration) -> Patience {
     Patience { request, idle }
 }
 
-/// Everything that comes until the other side closes, however it does that.
+/// Reads until the server closes or resets the connection.
 async fn rest(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
     let _ = timeout(HANG, stream.read_to_end(&mut bytes)).await.expect("it is closed");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// One answer; the connection stands.
+/// Sends one request and returns the response, leaving the connection open.
 async fn asked(stream: &mut TcpStream) -> String {
     stream.write_all(ASK).await.unwrap();
     let mut bytes = [0; 1024];
@@ -68,7 +68,7 @@ async fn asked(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_connection_serves_many_requests_and_knows_its_caller() {
+async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
     let port = Served::new(4, 4, patience(HANG, HANG)).await;
     let mut stream = port.from(7).await;
     for _ in 0..3 {
@@ -78,7 +78,7 @@ async fn a_connection_serves_many_requests_and_knows_its_caller() {
 }
 
 #[tokio::test]
-async fn the_same_port_speaks_tls_by_the_nodes_certificate() {
+async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     install_crypto();
     let dir = tempfile::tempdir().unwrap();
     let (file, forest, now) = (dir.path().join("routes.pem"), "grove".parse().unwrap(), Timestamp::now());
@@ -98,17 +98,17 @@ async fn the_same_port_speaks_tls_by_the_nodes_certificate() {
 }
 
 #[tokio::test]
-async fn what_is_beyond_the_limits_closes_another() {
+async fn connection_over_the_limit_evicts_an_older_one() {
     let port = Served::new(3, 2, patience(HANG, HANG)).await;
     let (mut first, mut second) = (port.from(1).await, port.from(1).await);
     assert!(asked(&mut first).await.contains("200") && asked(&mut second).await.contains("200"));
-    // One address has its share: who sits there and asks beside idle connections is answered in exchange for the oldest.
+    // The address is at its limit, so its new connection replaces its oldest one.
     let mut more = port.from(1).await;
     assert!(asked(&mut more).await.contains("200"));
     assert_eq!(rest(first).await, "");
     let mut other = port.from(2).await;
     assert!(asked(&mut other).await.contains("200"));
-    // Full: the oldest of the busiest makes room, and the others stay.
+    // The port is full, so the oldest connection of the busiest address is closed. The others stay open.
     let mut third = port.from(3).await;
     assert!(asked(&mut third).await.contains("200"));
     assert_eq!(rest(second).await, "");
@@ -116,14 +116,14 @@ async fn what_is_beyond_the_limits_closes_another() {
 }
 
 #[tokio::test]
-async fn half_a_request_is_waited_for_shortly_and_silence_a_little_longer() {
-    // Long enough for an answer on a machine that is busy with other things.
+async fn partial_requests_and_idle_connections_have_separate_timeouts() {
+    // Long enough for a response on a busy machine.
     let (short, long) = (Duration::from_secs(1), Duration::from_millis(400));
     let port = Served::new(9, 9, patience(short, HANG)).await;
     let mut half = port.from(1).await;
     half.write_all(&ASK[..20]).await.unwrap();
     assert_eq!(rest(half).await, "");
-    // One byte now and then does not put it off.
+    // Sending one byte at a time does not extend the timeout.
     let mut dripping = port.from(1).await;
     let dripped = timeout(HANG, async {
         while dripping.write_all(b"x").await.is_ok() {
@@ -140,7 +140,7 @@ async fn half_a_request_is_waited_for_shortly_and_silence_a_little_longer() {
 }
 
 #[tokio::test]
-async fn a_head_that_is_too_large_is_refused_and_http_2_is_not_spoken() {
+async fn oversized_request_head_and_http_2_are_rejected() {
     let port = Served::new(4, 4, patience(HANG, HANG)).await;
     let mut large = port.from(1).await;
     let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(HEAD));
@@ -154,7 +154,7 @@ async fn a_head_that_is_too_large_is_refused_and_http_2_is_not_spoken() {
 }
 
 #[test]
-fn half_of_the_descriptors_are_kept_for_other_work() {
+fn connection_limit_reserves_half_of_the_descriptors() {
     let all = |descriptors| Limits::with(descriptors).places.all;
     assert_eq!([65_536, 1024, 256, 64, 0].map(all), [256, 256, 128, 32, 1]);
     assert_eq!(all(u64::MAX), 256);

@@ -1,4 +1,4 @@
-//! The body of /health, written once for all who ask at the same moment.
+//! Caches the serialized `/health` body, so that concurrent requests share one rendering.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use jiff::Timestamp;
 use crate::health::{Audience, report};
 use crate::node::Snapshot;
 
-/// Of one snapshot only ages change, which are told in whole seconds.
+/// Lifetime of a cached body. For a given snapshot only the ages change, and they are reported in whole seconds.
 const MOMENT: Duration = Duration::from_millis(100);
 
-/// The last answer to each audience.
+/// The most recent response for each audience.
 #[derive(Default)]
 pub(super) struct Answers {
     trusted: Mutex<Option<Answer>>,
@@ -27,7 +27,7 @@ struct Answer {
 }
 
 impl Answers {
-    /// The verdict and the report as JSON; never those of another snapshot.
+    /// Returns the overall status and the JSON report. A cached response is used only for the same snapshot.
     pub(super) fn of(&self, snapshot: &Arc<Snapshot>, audience: Audience, now: Instant) -> (Status, Bytes) {
         let last = match audience {
             Audience::Trusted => &self.trusted,

@@ -1,4 +1,5 @@
-//! Asking an agent: the local one for a person, another node's before its entry is taken over.
+//! HTTP client for an agent's health port. Commands use it to query the local agent, and the agent uses it to probe
+//! another node before replacing that node's registry entry.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -8,31 +9,31 @@ use serde::Deserialize;
 
 use crate::node::EventRecord;
 
-/// How long an agent may take to answer. It answers from memory.
+/// Request timeout. It is short because the agent responds from memory.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The most bytes of an answer that are read: anybody may be at the address that an entry names.
+/// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 const MAX_ANSWER: usize = 1 << 20;
-/// The same of one that speaks for a whole forest.
+/// Maximum size in bytes of a `/forest` response.
 const MAX_FOREST: usize = 16 << 20;
 
-/// Nobody could be asked: names the URL.
+/// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
 #[error("no agent answers at {url}: {cause}")]
 pub struct NoAnswer {
     url: String,
     cause: String,
-    /// Nothing came at all, not even a refusal.
+    /// Whether the request timed out, as opposed to being refused or getting an invalid response.
     is_silence: bool,
 }
 
-/// What `/livez` says of who answers.
+/// Identity of an agent, as returned by `/livez`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Identity {
-    /// Its forest.
+    /// Id of the agent's forest.
     pub forest_id: String,
-    /// Its node.
+    /// Id of the agent's node.
     pub node_id: String,
-    /// Its instance.
+    /// Instance id of the agent's installation.
     pub instance: String,
     /// Random id of the agent process. It distinguishes a cloned machine from the original.
     pub process: String,
@@ -40,18 +41,18 @@ pub struct Identity {
     pub caller: IpAddr,
 }
 
-/// The report of the agent at `address`, whatever its status.
+/// Returns the health report of the agent at `address`, whatever its status.
 ///
 /// # Errors
-/// [`NoAnswer`], if nothing that speaks our health report answers in time.
+/// Returns [`NoAnswer`] if no valid report arrives in time.
 pub async fn health(address: SocketAddr) -> Result<HealthReport, NoAnswer> {
     get(address, "health", MAX_ANSWER).await
 }
 
-/// What changed lately on the node whose agent is at `address`, oldest first.
+/// Returns the recent events of the agent at `address`, oldest first.
 ///
 /// # Errors
-/// [`NoAnswer`], if no agent answers in time.
+/// Returns [`NoAnswer`] if no agent responds in time.
 pub async fn events(address: SocketAddr) -> Result<Vec<EventRecord>, NoAnswer> {
     #[derive(Deserialize)]
     struct Changed {
@@ -60,10 +61,10 @@ pub async fn events(address: SocketAddr) -> Result<Vec<EventRecord>, NoAnswer> {
     get(address, "events", MAX_ANSWER).await.map(|changed: Changed| changed.events)
 }
 
-/// The reports of the whole forest, as the agent at `address` gathers them; who is silent is left out.
+/// Returns the health reports of all reachable nodes, as collected by the agent at `address`.
 ///
 /// # Errors
-/// [`NoAnswer`], if no agent answers in time.
+/// Returns [`NoAnswer`] if no agent responds in time.
 pub async fn forest(address: SocketAddr) -> Result<Vec<HealthReport>, NoAnswer> {
     #[derive(Deserialize)]
     struct Whole {
@@ -77,20 +78,20 @@ pub async fn forest(address: SocketAddr) -> Result<Vec<HealthReport>, NoAnswer> 
     Ok(whole.nodes.into_iter().filter_map(|member| member.health).collect())
 }
 
-/// Who the agent at `address` is.
+/// Returns the identity of the agent at `address`.
 ///
 /// # Errors
-/// [`NoAnswer`], if no agent answers in time.
+/// Returns [`NoAnswer`] if no agent responds in time.
 pub async fn identity(address: SocketAddr) -> Result<Identity, NoAnswer> {
     get(address, "livez", MAX_ANSWER).await
 }
 
-/// Where a server that listens on `listen` is reached from this host.
+/// Returns the address at which this host reaches a server that listens on `listen`.
 #[must_use]
 pub fn local(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        // An agent on [::] takes both families; IPv4's loopback is there on every machine, IPv6's is not.
+        // An agent on `[::]` accepts both families. The IPv4 loopback always exists, but the IPv6 one may not.
         IpAddr::V6(ip) if ip.is_unspecified() => {
             if bindable(Ipv6Addr::LOCALHOST) {
                 Ipv6Addr::LOCALHOST.into()
@@ -107,7 +108,8 @@ fn bindable(ip: Ipv6Addr) -> bool {
     std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Asks twice where nothing comes: who is gone refuses, who is busy is silent for a moment.
+/// Sends a GET request and retries once after a timeout. A stopped agent refuses the connection, whereas a busy one is
+/// only slow.
 async fn get<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
@@ -149,7 +151,7 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     })
 }
 
-/// The innermost cause alone: reqwest's outer layers repeat the URL.
+/// Returns only the innermost cause, because reqwest's outer errors repeat the URL.
 fn cause(err: &reqwest::Error) -> String {
     if err.is_timeout() {
         return format!("no answer within {} s", DEADLINE.as_secs());

@@ -1,4 +1,4 @@
-//! One gathering of the whole forest's health, however many ask for it: each costs every node an answer.
+//! Coalesces concurrent queries for the health of the whole forest, because each query costs every node a response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,24 +12,24 @@ use tokio::time::Instant;
 use crate::health::Forest;
 use crate::node::EventRecord;
 
-/// Who comes so soon after a gathering gets what it found.
+/// Time for which the result of a query is reused.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// What an agent tells of its node.
+/// One node's health report and events.
 #[derive(Debug, Clone)]
 pub struct Told {
     pub report: HealthReport,
-    /// What changed there lately, oldest first.
+    /// The node's recent events, oldest first.
     pub events: Vec<EventRecord>,
 }
 
-/// Every node with what it tells, as [`Forest::gather`] has it.
+/// The response of each node by name, as returned by [`Forest::gather`].
 pub(super) type Gathered = Arc<BTreeMap<String, Option<Told>>>;
 
-/// A gathering, under way or done: then with the time of its end.
+/// A shared query that resolves to its completion time and result.
 type Running = Shared<BoxFuture<'static, (Instant, Gathered)>>;
 
-/// Asks the forest once for all who ask meanwhile.
+/// Cache that shares one forest query among concurrent callers.
 pub(super) struct Gathering {
     forest: Arc<dyn Forest>,
     last: Mutex<Option<Running>>,
@@ -40,12 +40,13 @@ impl Gathering {
         Self { forest, last: Mutex::default() }
     }
 
-    /// What the gathering found that is under way, or has just ended; else that of a new one.
+    /// Returns the result of the query that is in progress or has just completed, or else starts a new one.
     pub(super) async fn join(&self) -> Gathered {
         let asked = Instant::now();
         loop {
             let (ended, found) = self.current().await;
-            // Nobody knows of one whose callers have all gone away when it ended, until it is asked.
+            // A query that all its callers abandoned appears unfinished until it is awaited again, so its result may be
+            // stale.
             if ended + FRESH > asked {
                 return found;
             }
@@ -61,7 +62,7 @@ impl Gathering {
         }
     }
 
-    /// In a task of its own: whoever asked may go away before it ends.
+    /// Starts a query in its own task, because the caller may disconnect before it completes.
     fn begin(&self) -> Running {
         let gathers = self.forest.gather();
         let gathered = tokio::spawn(async move {
@@ -97,9 +98,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_callers_cost_one_gathering() {
+    async fn concurrent_callers_share_one_forest_query() {
         let gathering = Gathering::new(Arc::new(Counting::default()));
-        // One who does not wait for the end leaves the others what it has begun.
+        // A caller that gives up leaves its query running for the others.
         assert!(timeout(Duration::from_secs(1), gathering.join()).await.is_err());
         let found = join_all((0..500).map(|_| gathering.join())).await;
         assert!(found.iter().all(|found| found.contains_key("1")));
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_waited_for_is_old_when_somebody_comes() {
+    async fn abandoned_forest_query_is_not_served_from_cache() {
         let gathering = Gathering::new(Arc::new(Counting::default()));
         assert!(timeout(Duration::from_secs(1), gathering.join()).await.is_err());
         sleep(Duration::from_secs(20)).await;

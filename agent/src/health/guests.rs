@@ -1,9 +1,9 @@
-//! Who is connected to the agent's port, and who has to go when it is full. Pure.
+//! Tracks the connections to the health port and decides which one to evict at a limit. Performs no I/O.
 //!
-//! A flood must not shut anybody out. Who has all that an address may have gets a place in exchange for his own oldest
-//! connection. When all places are taken, an address that has none gets one, and a network that has fewer than the busiest
-//! gets more; the oldest connection of the busiest goes for it. So a flood from few networks takes nothing from others,
-//! and everybody, also at the address that the flood comes from, has the time of many answers.
+//! A flood must not lock anyone out, so new connections are always admitted. If an address is at its own limit, its
+//! oldest connection is evicted. If the port is full, the oldest connection of the busiest network is evicted in favour
+//! of a new address or a network with fewer connections. A flood from a few networks therefore does not affect other
+//! networks, and even a client at the flooding address stays connected long enough for many responses.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -12,24 +12,24 @@ use std::net::{IpAddr, Ipv6Addr};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Places {
     pub(super) all: usize,
-    /// From one address.
+    /// Maximum number of connections from one address.
     pub(super) each: usize,
 }
 
-/// The connections that stand, oldest first; `K` names one.
+/// The open connections, oldest first. `K` identifies a connection.
 #[derive(Debug)]
 pub(super) struct Guests<K> {
     places: Places,
     standing: Vec<(K, IpAddr)>,
-    /// How many each network has.
+    /// Number of connections per network.
     networks: HashMap<IpAddr, usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room<K> {
-    /// There is a place.
+    /// No limit is reached.
     Free,
-    /// There is one once this connection is closed.
+    /// This connection must be closed first.
     InPlaceOf(K),
 }
 
@@ -38,7 +38,7 @@ impl<K: Copy + PartialEq> Guests<K> {
         Self { places, standing: Vec::with_capacity(places.all), networks: HashMap::new() }
     }
 
-    /// Is there a place for one more from `ip`?
+    /// Decides how to admit a new connection from `ip`.
     pub(super) fn room(&self, ip: IpAddr) -> Room<K> {
         let ip = ip.to_canonical();
         let same = self.standing.iter().filter(|(_, other)| *other == ip).count();
@@ -56,14 +56,14 @@ impl<K: Copy + PartialEq> Guests<K> {
         oldest.map_or(Room::Free, |(key, _)| Room::InPlaceOf(*key))
     }
 
-    /// One has come.
+    /// Records a new connection.
     pub(super) fn enter(&mut self, key: K, ip: IpAddr) {
         let ip = ip.to_canonical();
         self.standing.push((key, ip));
         *self.networks.entry(network(ip)).or_default() += 1;
     }
 
-    /// One has gone, or has to; again is harmless.
+    /// Removes a closed or evicted connection. Does nothing if it is unknown.
     pub(super) fn leave(&mut self, key: K) {
         let Some(at) = self.standing.iter().position(|(other, _)| *other == key) else { return };
         let network = network(self.standing.remove(at).1);
@@ -76,7 +76,7 @@ impl<K: Copy + PartialEq> Guests<K> {
     }
 }
 
-/// What one customer of a provider has: a single IPv4 address, or an IPv6 /64.
+/// Returns the network that a provider typically assigns to one customer: a single IPv4 address or an IPv6 /64.
 fn network(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_its_share_and_no_more() {
+    fn address_at_its_limit_evicts_its_own_oldest_connection() {
         let full = guests(9, 2, &["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"]);
         assert_eq!(full.room("10.0.0.1".parse().unwrap()), Room::InPlaceOf(0), "in exchange for its oldest");
         assert_eq!(full.room("10.0.0.2".parse().unwrap()), Room::Free);
     }
 
     #[test]
-    fn when_full_the_busiest_network_makes_room() {
+    fn full_port_evicts_from_the_busiest_network() {
         let full = guests(5, 4, &["10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.1", "2001:db8::3"]);
         assert_eq!(full.room("10.0.0.2".parse().unwrap()), Room::InPlaceOf(1));
         let equal = guests(2, 4, &["10.0.0.1", "10.0.0.2"]);
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_is_turned_out_by_a_flood_from_fewer_networks(flood in prop::collection::vec(1u8..6, 0..200)) {
+        fn flood_from_a_few_networks_does_not_evict_another_network(flood in prop::collection::vec(1u8..6, 0..200)) {
             let mut guests = guests(16, 8, &["192.0.2.1"]);
             for (n, from) in flood.into_iter().enumerate() {
                 let (key, ip) = (n + 1, IpAddr::from([10, 0, 0, from]));

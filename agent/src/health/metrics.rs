@@ -1,4 +1,5 @@
-//! `/metrics`: the report as Prometheus reads it, in OpenMetrics' text. Pure: what was not measured has no sample.
+//! `/metrics`: renders the health report in the OpenMetrics text format for Prometheus. A value that was not measured
+//! has no sample.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,13 +16,13 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::node::Acts;
 
-/// The media type of the text.
+/// Media type of the OpenMetrics format.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// That of the text which came before it.
+/// Media type of the older Prometheus text format.
 pub const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What begins every name.
+/// Prefix of every metric name.
 const PREFIX: &str = "forest_agent";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -65,7 +66,7 @@ struct Ended {
     outcome: &'static str,
 }
 
-/// The whole text; `up`: does the engine's process live?
+/// Renders all metrics. `up` is whether the engine process is running.
 pub fn metrics(report: &HealthReport, up: bool, acts: &Acts) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix(PREFIX);
     of_agent(&mut registry, report);
@@ -80,8 +81,8 @@ pub fn metrics(report: &HealthReport, up: bool, acts: &Acts) -> Result<String, f
     Ok(text)
 }
 
-/// The same for those who do not read OpenMetrics: there a counter's family bears the name of its samples, and there are
-/// neither units nor infos.
+/// Converts OpenMetrics text to the older Prometheus text format. In that format a counter family has the name of its
+/// samples, and there are no units or info metrics.
 pub fn plain(text: &str) -> String {
     let types: HashMap<&str, &str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
@@ -276,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_older_text_names_families_by_their_samples() {
+    fn prometheus_text_format_names_families_after_their_samples() {
         let text = "# HELP a_restarts Times.\n# TYPE a_restarts counter\na_restarts_total 3\n# HELP a_rtt_seconds Long.\n\
                     # TYPE a_rtt_seconds gauge\n# UNIT a_rtt_seconds seconds\na_rtt_seconds 0.1\n# HELP a_node info\n\
                     # TYPE a_node info\na_node_info{id=\"x\"} 1\n# EOF\n";

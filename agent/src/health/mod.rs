@@ -1,5 +1,5 @@
-//! /health and its neighbours: a snapshot that the driver publishes, the report made from it, and the server
-//! that answers from memory alone.
+//! The agent's HTTP endpoints, such as `/health`. Reports are built from the snapshot that the reconciler publishes, so
+//! the server responds from memory.
 
 mod accept;
 mod answers;

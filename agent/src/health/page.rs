@@ -1,7 +1,7 @@
-//! `GET /`: the forest for a person with a browser, as any one of its nodes knows it. One document: nothing is fetched from
-//! elsewhere, and without its script it is as true as when it was asked for.
+//! `GET /`: a status page for the whole forest, as seen by this node. It is one self-contained document that loads no
+//! external resources. Without its script it still shows the state at the time of the request.
 //!
-//! What nodes say is text and never markup: maud escapes it, and the browser runs no script but ours.
+//! Data from nodes is never treated as markup: maud escapes it, and the browser runs only the page's own script.
 
 mod streams;
 
@@ -14,33 +14,34 @@ use crate::node::EventRecord;
 
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");
-/// The picture's middle, and how far the nodes are from it.
+/// Centre of the diagram. The next constant holds the radii of the ring of nodes.
 const MIDDLE: (f64, f64) = (160.0, 120.0);
 const AWAY: (f64, f64) = (110.0, 78.0);
 const RADIUS: f64 = 14.0;
-/// Of so many nodes each route's latency stands beside it; more would hide each other.
+/// Maximum number of nodes for which routes are labelled with their latency, because more labels would overlap. Also
+/// limits the latencies listed per node.
 const ROUTES_TOLD: usize = 5;
-/// So many events are shown, the last ones first.
+/// Number of events shown, newest first.
 const EVENTS: usize = 30;
 
-/// The columns of the table of nodes.
+/// Column headings of the node table.
 const HEADS: [&str; 9] =
     ["node", "health", "server", "CPU", "last hour", "memory", "clients", "stored", "certificate until"];
 
-/// What the page shows.
+/// The data that the page shows.
 pub(super) struct Page<'a> {
     pub(super) forest: &'a str,
-    /// The node that answers.
+    /// The node that serves the page.
     pub(super) node: &'a str,
     pub(super) status: Status,
-    /// `None`: it did not answer in time.
+    /// Health report of each node, or `None` if the node did not respond in time.
     pub(super) nodes: &'a BTreeMap<String, Option<HealthReport>>,
-    /// What changed lately, and where.
+    /// Recent events, each with the name of its node.
     pub(super) events: &'a [(&'a str, EventRecord)],
 }
 
 impl Page<'_> {
-    /// The document; `nonce` is what the browser runs scripts by.
+    /// Renders the document. `nonce` is the Content Security Policy nonce for the inline style and script.
     pub(super) fn render(&self, nonce: &str) -> Markup {
         let word = word(Some(self.status));
         html! {
@@ -75,7 +76,7 @@ impl Page<'_> {
         }
     }
 
-    /// The nodes in a ring, and the routes between their servers.
+    /// Draws the nodes in a ring, with the routes between their servers.
     fn picture(&self) -> Markup {
         let places: BTreeMap<&str, (f64, f64)> = self
             .nodes
@@ -116,7 +117,7 @@ impl Page<'_> {
         }
     }
 
-    /// Each pair of nodes once; a route stands between them if both say so.
+    /// Returns one route per pair of nodes. A route is up unless either node reports it down.
     fn routes(&self) -> Vec<Route<'_>> {
         let mut routes = BTreeMap::new();
         for (node, report) in self.nodes {
@@ -169,7 +170,7 @@ impl Page<'_> {
         }
     }
 
-    /// All checks of a node; open where one does not pass.
+    /// Renders all checks of a node. The section is expanded unless the node passes.
     fn checks(&self, node: &str, report: Option<&HealthReport>) -> Markup {
         let status = report.map(|report| report.status);
         html! {
@@ -215,22 +216,22 @@ impl Page<'_> {
     }
 }
 
-/// Between two nodes, in the order of their names.
+/// A route between two nodes, which are ordered by name.
 struct Route<'a> {
     one: &'a str,
     other: &'a str,
     stands: bool,
-    /// There and back.
+    /// Round-trip time in milliseconds.
     rtt_ms: Option<f64>,
 }
 
-/// What a node is to the others, in brackets.
+/// Renders a node's roles in parentheses.
 fn duties(report: Option<&HealthReport>, leads: bool) -> Markup {
     let duties = health::duties(report, leads);
     html! { @if !duties.is_empty() { " " span .soft { "(" (duties.join(", ")) ")" } } }
 }
 
-/// How far away the others are, the farthest first.
+/// Renders the round-trip times to the peers, highest first.
 fn latencies(peers: &[PeerReport], forest: &str) -> Markup {
     let mut known: Vec<_> = peers.iter().filter_map(|peer| Some((peer.rtt_ms?, &peer.node_id))).collect();
     known.sort_by(|one, other| other.0.total_cmp(&one.0));
@@ -246,7 +247,7 @@ fn milliseconds(rtt: f64) -> String {
     if rtt < 0.05 { "<0.1 ms".to_owned() } else { format!("{rtt:.1} ms") }
 }
 
-/// Where the `n`th of `count` nodes stands, the first at the top.
+/// Returns the position of the `n`th of `count` nodes. The first is at the top.
 fn place(n: usize, count: usize) -> (f64, f64) {
     if count < 2 {
         return MIDDLE;
@@ -264,7 +265,8 @@ fn measured(value: Option<f64>, unit: &str) -> String {
     value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}{unit}"))
 }
 
-/// The load of an hour, a minute a step; its highest point is the busiest minute, or one core in full.
+/// Renders the last hour of CPU load as a sparkline with one point per minute. The scale goes up to the busiest minute,
+/// and at least to one full core.
 fn curve(minutes: &[u16]) -> Markup {
     let most = minutes.iter().copied().max().unwrap_or_default();
     let height = |load: u16| 15.0 - 14.0 * f64::from(load) / f64::from(most.max(100));
@@ -280,12 +282,12 @@ fn curve(minutes: &[u16]) -> Markup {
     }
 }
 
-/// `grove-node-1` of grove is `node-1`.
+/// Strips the forest prefix from a node name: `grove-node-1` in forest `grove` becomes `node-1`.
 fn short<'a>(node: &'a str, forest: &str) -> &'a str {
     node.strip_prefix(forest).and_then(|rest| rest.strip_prefix('-')).unwrap_or(node)
 }
 
-/// The word, which is also the class.
+/// Returns the label of a status, which is also its CSS class.
 fn word(status: Option<Status>) -> &'static str {
     match status {
         Some(Status::Pass) => "pass",
@@ -327,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_is_shown_and_who_is_silent_is_open() {
+    fn page_shows_every_node_and_expands_unreachable_ones() {
         let nodes = [("grove-node-1".to_owned(), Some(well())), ("grove-node-2".to_owned(), None)].into();
         let page = page(&nodes, &[]);
         assert!(page.contains("id=\"node-grove-node-2\" open"), "{page}");
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_say_is_never_markup() {
+    fn page_escapes_all_text_from_nodes() {
         let evil = "</style><script>alert(1)</script>\" onload=\"x";
         let mut report = well();
         report.notes.push(health::Note {
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_tell_who_leads_them_and_who_is_behind() {
+    fn stream_table_shows_leaderless_streams_first_and_replica_lag() {
         let details = vec![stream("ORDERS", Some("grove-node-1")), stream("LOST", None)];
         let jetstream =
             Some(JetStreamReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
@@ -379,13 +381,13 @@ mod tests {
     }
 
     #[test]
-    fn fifty_nodes_stand_apart_and_fit() {
+    fn fifty_nodes_fit_the_diagram_and_the_page_size_limit() {
         let places: Vec<_> = (0..50).map(|n| place(n, 50)).collect();
         assert!(places.iter().all(|(x, y)| (0.0..320.0).contains(x) && (0.0..250.0).contains(y)));
         let nodes = (0..50).map(|n| (format!("grove-node-{n}"), Some(well()))).collect();
         let page = page(&nodes, &[]);
         assert!(page.len() < 200_000);
-        // `make pictures` has a browser draw it.
+        // `make pictures` renders this file in a browser.
         if let Some(file) = std::env::var_os("FOREST_PAGE") {
             std::fs::write(file, page).unwrap();
         }

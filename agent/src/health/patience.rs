@@ -1,5 +1,5 @@
-//! A connection that is closed when nothing comes of it: a request has to be there, and its answer to begin, within
-//! one time, and between two requests, or while nobody takes the answer, no more than another may pass.
+//! A stream wrapper with two timeouts. The request timeout covers receiving a request and starting its response. The
+//! idle timeout applies between requests and while the client does not read the response.
 
 use std::io;
 use std::pin::Pin;
@@ -9,21 +9,21 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long a connection is borne with.
+/// Timeouts of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Patience {
-    /// From a request's first byte to that of its answer.
+    /// Maximum time from the first byte of a request to the first byte of its response.
     pub(super) request: Duration,
-    /// While nothing is asked.
+    /// Maximum time without activity while no request is pending.
     pub(super) idle: Duration,
 }
 
-/// A stream whose reads and writes fail once patience is at an end.
+/// A stream whose reads and writes fail after a timeout.
 #[derive(Debug)]
 pub(super) struct Patient<S> {
     stream: S,
     patience: Patience,
-    /// Has a request begun that has no answer yet?
+    /// Whether a request has started and has no response yet.
     asked: bool,
     end: Pin<Box<Sleep>>,
 }
@@ -33,7 +33,7 @@ impl<S> Patient<S> {
         Self { stream, patience, asked: false, end: Box::pin(sleep(patience.idle)) }
     }
 
-    /// Pending as long as there is patience.
+    /// Resolves to a timeout error once the current deadline has passed.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         ready!(self.end.as_mut().poll(cx));
         Poll::Ready(io::ErrorKind::TimedOut.into())
@@ -62,7 +62,7 @@ impl<S> Patient<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let me = self.get_mut();
-        // First of all: one who sends a byte now and then always has something to read.
+        // Check the deadline first, because a client that trickles bytes may always have data to read.
         if let Poll::Ready(err) = me.poll_end(cx) {
             return Poll::Ready(Err(err));
         }

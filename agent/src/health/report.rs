@@ -1,4 +1,4 @@
-//! The report, made from a snapshot at the moment somebody asks: pure, so that an answer never waits.
+//! Builds the health report from a snapshot at request time. It performs no I/O, so a response never blocks.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -12,24 +12,26 @@ use serde_json::Value;
 use crate::node::{LONGEST_LOOK, Observed, Snapshot};
 use crate::settings::EngineKind;
 
-/// A certificate that is not renewed so long before its end never will be: that is due a month before. Of one that lasts for
-/// less than the usual three months it is a sixth.
+/// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
+/// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
+/// lifetime.
 const EXPIRING: SignedDuration = SignedDuration::from_hours(14 * 24);
 
-/// How many intervals a finding lives, beside the time that a look may take by itself.
+/// Number of poll intervals after which a check result is stale, in addition to the time that the check itself may
+/// take.
 const STALE_AFTER: u32 = 3;
 
-/// Who asks.
+/// Trust level of the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
-    /// This host or a peer: sees all.
+    /// This host or a peer, which sees the full report.
     Trusted,
-    /// Anybody else: no log lines, pids, paths or hosts, and of other nodes their names alone.
+    /// Any other caller. It sees no log lines, pids, paths or hosts, and only the names of other nodes.
     Stranger,
 }
 
 impl Audience {
-    /// Who `ip` is, by the peers of `snapshot`.
+    /// Classifies `ip` by the node's own address and the peers in `snapshot`.
     #[must_use]
     pub fn of(ip: IpAddr, snapshot: &Snapshot) -> Self {
         let ip = ip.to_canonical();
@@ -39,7 +41,7 @@ impl Audience {
     }
 }
 
-/// The body of /health for `audience`, at `now` (and `wall`, the same moment as people count it).
+/// Returns the `/health` body for `audience`. `now` and `wall` are the same instant on the monotonic and wall clocks.
 #[must_use]
 pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp) -> HealthReport {
     let checks = checks(snapshot, audience, now, wall);
@@ -89,8 +91,8 @@ fn notes(snapshot: &Snapshot) -> Vec<Note> {
     vec![Note { reason: Reason::RoutesInClear.into(), output }]
 }
 
-/// The report of another node, which wrote it for this one, as `audience` may see it. Only the node itself knows which
-/// of its words are for everybody.
+/// Redacts another node's full report for `audience`. An untrusted caller gets the generic description of each reason
+/// code, because only the originating node knows which parts of its messages are public.
 #[must_use]
 pub fn passed_on(report: HealthReport, audience: Audience) -> HealthReport {
     if audience == Audience::Trusted {
@@ -104,7 +106,7 @@ pub fn passed_on(report: HealthReport, audience: Audience) -> HealthReport {
     report
 }
 
-/// Without log lines, pids, names of streams and addresses of other nodes.
+/// Removes log lines, pids, stream names and the addresses of other nodes.
 fn bare(mut report: HealthReport) -> HealthReport {
     report.engine.log_tail.clear();
     report.engine.pid = None;
@@ -168,7 +170,7 @@ fn checks(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp
     })
 }
 
-/// The days that are left, where they are few.
+/// Returns the certificate's remaining validity in days, if it is about to expire.
 fn expiring(snapshot: &Snapshot, wall: Timestamp) -> Option<i64> {
     let until: Timestamp = snapshot.certificate.as_ref()?.until.parse().ok()?;
     let left = until.duration_since(wall);

@@ -64,7 +64,7 @@ fn wall() -> Timestamp {
 }
 
 #[test]
-fn a_fresh_snapshot_passes() {
+fn fresh_snapshot_passes() {
     let now = Instant::now();
     let report = report(&snapshot(now), Audience::Trusted, now + Duration::from_secs(2), wall());
     assert_eq!(report.status, Status::Pass);
@@ -76,7 +76,7 @@ fn a_fresh_snapshot_passes() {
 }
 
 #[test]
-fn an_answer_is_given_again_to_the_same_audience_of_the_same_snapshot_and_for_a_moment_alone() {
+fn cached_response_is_reused_only_briefly_for_the_same_audience_and_snapshot() {
     let (now, answers) = (Instant::now(), Answers::default());
     let first = Arc::new(snapshot(now));
     let says = |of, audience, word| String::from_utf8_lossy(&answers.of(of, audience, now).1).contains(word);
@@ -88,7 +88,7 @@ fn an_answer_is_given_again_to_the_same_audience_of_the_same_snapshot_and_for_a_
 }
 
 #[test]
-fn what_is_older_than_three_intervals_and_a_look_is_stale_and_the_fatal_two_fail() {
+fn stale_checks_warn_and_stale_fatal_checks_fail() {
     let now = Instant::now();
     let at = |seconds| report(&snapshot(now), Audience::Trusted, now + Duration::from_secs(seconds), wall());
     let limit = 15 + LONGEST_LOOK.as_secs();
@@ -102,7 +102,7 @@ fn what_is_older_than_three_intervals_and_a_look_is_stale_and_the_fatal_two_fail
 }
 
 #[test]
-fn a_certificate_that_nobody_renewed_is_warned_of_in_its_last_days() {
+fn certificate_warning_starts_14_days_before_expiry() {
     let now = Instant::now();
     let peers = |days: i64| {
         let until = (wall() + SignedDuration::from_hours(days * 24 + 1)).to_string();
@@ -116,7 +116,7 @@ fn a_certificate_that_nobody_renewed_is_warned_of_in_its_last_days() {
 }
 
 #[test]
-fn strangers_see_neither_log_lines_nor_addresses_of_peers() {
+fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
     let now = Instant::now();
     let snapshot = snapshot(now);
     let peers = |ip: &str| {
@@ -135,7 +135,7 @@ fn strangers_see_neither_log_lines_nor_addresses_of_peers() {
 }
 
 #[test]
-fn strangers_read_no_path_host_user_or_pid() {
+fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
     let now = Instant::now();
     let mut snapshot = snapshot(now);
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
@@ -168,7 +168,7 @@ fn strangers_read_no_path_host_user_or_pid() {
 }
 
 #[test]
-fn before_the_first_look_everything_fails_as_starting() {
+fn all_checks_fail_as_starting_before_the_first_probe() {
     let now = Instant::now();
     let mut snapshot = snapshot(now);
     snapshot.findings = Findings::new(|_| Finding::starting());
@@ -180,7 +180,7 @@ fn before_the_first_look_everything_fails_as_starting() {
 }
 
 #[test]
-fn a_warning_says_what_to_do() {
+fn warning_includes_the_remedy() {
     let now = Instant::now();
     let mut snapshot = snapshot(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
@@ -193,7 +193,7 @@ fn a_warning_says_what_to_do() {
 }
 
 #[test]
-fn strangers_do_not_read_what_is_withheld() {
+fn untrusted_callers_get_the_public_message_of_a_fault() {
     let now = Instant::now();
     let mut snapshot = snapshot(now);
     let fault = Fault::new(Reason::EngineExited, "it ended; it said \"hunter2\"").withhold("it ended");

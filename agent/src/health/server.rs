@@ -1,5 +1,5 @@
-//! The agent's HTTP: every answer comes from the last published snapshot, so it comes at once whatever the share
-//! or the engine are doing.
+//! The agent's HTTP server. Responses about this node come from the last published snapshot, so they never wait for the
+//! share or the engine.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -35,13 +35,13 @@ use crate::node::{EventRecord, Snapshot};
 
 type Snapshots = watch::Receiver<Arc<Snapshot>>;
 
-/// Who can tell of the whole forest.
+/// Source of health data for the whole forest.
 pub trait Forest: Send + Sync {
-    /// Every node of the forest with what it tells; `None`: it did not answer in time.
+    /// Queries every node. A node that does not respond in time maps to `None`.
     fn gather(&self) -> BoxFuture<'static, BTreeMap<String, Option<Told>>>;
 }
 
-/// What the answers are made of.
+/// State shared by the request handlers.
 #[derive(Clone)]
 struct Sources {
     snapshots: Snapshots,
@@ -55,9 +55,9 @@ impl FromRef<Sources> for Snapshots {
     }
 }
 
-/// A connection on which nothing is said is closed after half a minute.
+/// Keep-alive interval of an event stream. It must be below the 30 s idle timeout.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
-/// After so long without progress of the driver, /livez fails; it beats every second.
+/// Time without a reconciler heartbeat after which `/livez` fails. The heartbeat comes every second.
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 
 /// The running server.
@@ -67,8 +67,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves `router` on `address` until `stop`. A port that is taken is tried again and again: the agent never
-    /// ends because of its surroundings.
+    /// Serves HTTP on `address` until `stop` is cancelled. If the port is in use, binding is retried indefinitely,
+    /// because the agent must not exit over a problem in its environment.
     pub fn start(
         address: SocketAddr,
         snapshots: Snapshots,
@@ -92,7 +92,7 @@ impl Server {
     }
 }
 
-/// Serves for ever. A port that is taken is tried again and again.
+/// Serves forever, retrying with backoff while the port cannot be bound.
 async fn serve(address: SocketAddr, app: Router, tls: Tls) {
     let pauses = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))
@@ -111,7 +111,7 @@ async fn serve(address: SocketAddr, app: Router, tls: Tls) {
     }
 }
 
-/// The routes, answered from `snapshots`. Needs connect info of a [`SocketAddr`].
+/// Builds the router. The handlers require [`SocketAddr`] connect info.
 pub fn router(snapshots: Snapshots, forest: Arc<dyn Forest>) -> Router {
     let forest = Arc::new(Gathering::new(forest));
     Router::new()
@@ -127,8 +127,8 @@ pub fn router(snapshots: Snapshots, forest: Arc<dyn Forest>) -> Router {
         .with_state(Sources { snapshots, forest, answers: Arc::default() })
 }
 
-/// Whoever asks for a name, and not for an address, is a stranger. A page from elsewhere that is open in a browser on this host
-/// can have a name of its own point here, and would read what only this host is told.
+/// Treats a request as untrusted if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
+/// foreign page in a local browser could otherwise point its own name at this host and read the full report.
 async fn by_name(mut request: Request) -> Request {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     if !is_address(host)
@@ -143,7 +143,7 @@ fn is_address(host: &str) -> bool {
     let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let name = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |(name, _)| name);
     let name = name.trim_matches(['[', ']']);
-    // Browsers always send one.
+    // An empty host is safe, because browsers always send the header.
     name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
@@ -165,8 +165,8 @@ async fn health(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo
     (code, headers, body).into_response()
 }
 
-/// The same for Prometheus. It has no word of a log and no address; of the engine's pid strangers learn only whether
-/// there is one.
+/// `GET /metrics`: the health report for Prometheus. It contains no log lines or addresses. An untrusted caller sees
+/// whether the engine runs, but not its pid.
 async fn prometheus(
     State(snapshots): State<Snapshots>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
@@ -184,8 +184,9 @@ async fn prometheus(
     }
 }
 
-/// Does the agent itself make progress? Also tells who it is, so that another node can ask before it takes over
-/// an entry; and how it sees the caller, who may be shut out under that address.
+/// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
+/// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
+/// may be blocking.
 async fn livez(State(snapshots): State<Snapshots>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
     let snapshot = Arc::clone(&snapshots.borrow());
     let alive = snapshot.beat.elapsed() <= DEAD_AFTER;
@@ -200,7 +201,7 @@ async fn livez(State(snapshots): State<Snapshots>, ConnectInfo(caller): ConnectI
     verdict(alive, body)
 }
 
-/// Can this node be used: do process, server and JetStream pass?
+/// `GET /readyz`: succeeds if the process, server and JetStream checks all pass.
 async fn readyz(
     State(snapshots): State<Snapshots>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
@@ -217,7 +218,7 @@ async fn readyz(
     verdict(ready, json!({"status": if ready { "pass" } else { "fail" }, "missing": missing}))
 }
 
-/// The same for a person with a browser. It may run our script alone, and ask nobody else.
+/// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
 async fn page(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
     let snapshot = Arc::clone(&sources.snapshots.borrow());
     let audience = Audience::of(caller.ip(), &snapshot);
@@ -250,13 +251,13 @@ async fn page(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<S
     (headers, page.render(&nonce).into_string()).into_response()
 }
 
-/// How the forest is, as `morpheus status` says too.
+/// Returns the overall status of the forest, computed as in `morpheus status`.
 fn whole(gathered: &BTreeMap<String, Option<Told>>) -> Status {
     let said: Vec<_> = gathered.values().map(|told| told.as_ref().map(|told| told.report.status)).collect();
     forest_core::health::verdict(&said)
 }
 
-/// Every node's health, by one question to all, whoever else asks for it meanwhile; names those who do not answer.
+/// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
 async fn whole_forest(
     State(sources): State<Sources>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
@@ -276,7 +277,8 @@ async fn whole_forest(
     Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "silent": silent}))
 }
 
-/// What changed lately; with `?follow` each change as it comes, as server-sent events, for as long as somebody listens.
+/// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
+/// disconnects.
 async fn events(
     State(snapshots): State<Snapshots>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
@@ -299,7 +301,7 @@ fn follow(snapshots: Snapshots, caller: IpAddr) -> Sse<impl Stream<Item = Result
         let news = news.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
         Some((stream::iter(news.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
     });
-    // An answer has to begin at once: nobody waits long for one.
+    // Start the response immediately, or the request would time out.
     let begins = stream::iter([Ok(sse::Event::default().comment("each change as it comes"))]);
     Sse::new(begins.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SIGN_OF_LIFE))
 }
@@ -330,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_asks_for_an_address_can_be_trusted() {
+    fn only_ip_literal_localhost_and_empty_hosts_can_be_trusted() {
         for host in
             ["127.0.0.1:8223", "127.0.0.1", "[::1]:8223", "[fd00::2]", "localhost:8223", "LOCALHOST", ""]
         {

@@ -1,4 +1,4 @@
-//! The same port speaks TLS with whoever begins so: by the certificate by which the forest's other servers know this node.
+//! Optional TLS on the health port, for clients that start with a TLS handshake. It uses the node's route certificate.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,16 +11,16 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
-/// The first byte of whoever begins so; no request does.
+/// First byte of a TLS handshake. No HTTP request starts with it.
 pub(super) const HANDSHAKE: u8 = 0x16;
 
-/// Which file it was: inode, and time of change in seconds and nanoseconds.
+/// Identifies a version of the file: inode, and ctime in seconds and nanoseconds.
 type Identity = (u64, i64, i64);
 
-/// Makes connections of it. The certificate is read anew where it has changed.
+/// Source of TLS acceptors. Reloads the certificate when its file changes.
 #[derive(Clone)]
 pub(super) struct Tls {
-    /// Certificate and key, once there are any.
+    /// PEM file with the certificate and key. It may not exist yet.
     file: PathBuf,
     known: Arc<Mutex<Option<(Identity, TlsAcceptor)>>>,
 }
@@ -30,7 +30,7 @@ impl Tls {
         Self { file, known: Arc::default() }
     }
 
-    /// `None`: this node has no certificate.
+    /// Returns an acceptor for the current certificate, or `None` if the node has no usable one.
     pub(super) fn acceptor(&self) -> Option<TlsAcceptor> {
         let found = fs::metadata(&self.file).ok()?;
         let identity = (found.ino(), found.ctime(), found.ctime_nsec());

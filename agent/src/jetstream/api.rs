@@ -1,4 +1,4 @@
-//! JetStream's API as a client of the forest's own account meets it: the streams, and what can be asked for them.
+//! JetStream API requests that list and reconfigure streams, made as a client of the forest's own account.
 
 use std::time::Duration;
 
@@ -9,32 +9,32 @@ use crate::jetstream::hedge::hedged;
 use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::streams::{Order, Stream};
 
-/// An answer takes so long at most: of a list, the servers wait for each other's part themselves.
+/// Timeout for one API request. It allows for list requests, where the servers wait for each other's partial results.
 const ANSWER: Duration = Duration::from_secs(8);
 
-/// What begins the tag that every real node has and no witness: streams are placed by it, one replica a tag.
+/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
 pub(crate) const TAG: &str = "node:";
 
-/// The tag of the node `name`: where a placement names it, streams go there.
+/// Returns the server tag of the node `name`. A stream whose placement has this tag is placed on that node.
 pub fn node_tag(name: &str) -> String {
     format!("{TAG}{name}")
 }
 
-/// Every stream, and the names of those that nobody leads.
+/// All streams, split by whether they have exactly one leader.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Listed {
-    /// With a leader.
+    /// Streams that have a leader.
     pub streams: Vec<Stream>,
-    /// Without, or with two who believe to be it.
+    /// Sorted names of the streams that have no leader, or two servers that both claim to be the leader.
     pub missing: Vec<String>,
 }
 
 impl Api {
-    /// Every stream there is.
+    /// Lists all streams.
     pub async fn list(&self) -> Result<Listed, Unanswered> {
         let told = self.all("STREAM.LIST", "streams").await?;
         let mut streams: Vec<_> = told.iter().filter_map(Stream::of).collect();
-        // Lists leave out what nobody leads, and tell twice of what two believe to lead.
+        // `STREAM.LIST` omits a stream that has no leader, and lists a stream twice if two servers claim to lead it.
         let is_led = |name: &String| streams.iter().filter(|stream| stream.name == *name).count() == 1;
         let mut missing = self.names().await?;
         missing.retain(|name| !is_led(name));
@@ -43,19 +43,19 @@ impl Api {
         Ok(Listed { streams, missing })
     }
 
-    /// Does JetStream answer, its meta group too?
+    /// Checks that the JetStream API responds, including the part that the meta leader serves.
     pub async fn is_ready(&self, deadline: Duration) -> Result<(), Unanswered> {
         hedged(|| self.request("$JS.API.INFO", "".into(), deadline)).await?;
         hedged(|| self.request("$JS.API.STREAM.NAMES", "".into(), deadline)).await.map(drop)
     }
 
-    /// The names of all streams, as the meta group knows them.
+    /// Returns the names of all streams known to the meta group.
     pub async fn names(&self) -> Result<Vec<String>, Unanswered> {
         let names = hedged(|| self.all("STREAM.NAMES", "streams")).await?;
         Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 
-    /// All items of a list that is told page by page, each under `key`.
+    /// Fetches every page of a paginated list and returns the items found under `key`.
     pub async fn all(&self, subject: &str, key: &str) -> Result<Vec<Value>, Unanswered> {
         let mut all = Vec::new();
         loop {
@@ -69,7 +69,9 @@ impl Api {
         }
     }
 
-    /// Asks for what `stream` needs; `before` is its configuration before it was moved.
+    /// Sends the request that performs one evacuation step on `stream`.
+    ///
+    /// `goes` is the server being evacuated. `before` is the stream's configuration from before the move.
     pub async fn order(
         &self,
         stream: &Stream,
@@ -95,7 +97,7 @@ impl Api {
         self.ask(&subject, &body).await.map(drop)
     }
 
-    /// One question.
+    /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.
     pub async fn ask(&self, subject: &str, body: &Value) -> Result<Value, Unanswered> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.request(&format!("$JS.API.{subject}"), body.into(), ANSWER).await

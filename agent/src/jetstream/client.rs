@@ -1,5 +1,5 @@
-//! The one client of NATS servers: its connections, and a question at one of them. JetStream and the system account are
-//! asked through it.
+//! The agent's NATS client: connection handling and request-reply. JetStream API and system account requests both use
+//! it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,17 +19,19 @@ use crate::fault::chain;
 use crate::jetstream::monitor::{Unanswered, dialable};
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
-/// A connection that nobody has any more goes on trying by itself, also where it is refused each time: never again.
+/// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
+/// dropped it, even if every attempt is refused.
 const FOREVER: Duration = Duration::from_hours(24 * 365);
-/// How long a subscription at another server may take to be known at this one, and how often that is tried.
+/// Timeout and retry interval for a subscription on another server to propagate to this one.
 const PROPAGATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
-/// A [`Link`] is made anew for silence at most so often: without a leader nobody is answered.
+/// Minimum interval between reconnects of a [`Link`] after timeouts, because every request times out while there is no
+/// leader.
 const ANEW: Duration = Duration::from_secs(10);
 const NO_RESPONDERS: &str = "nobody listens there (no responders)";
 
-/// Why a question has no answer.
+/// The reason that a request got no response.
 enum Silence {
-    /// It has reached nobody.
+    /// The request reached no subscriber.
     NoResponders,
     TimedOut,
 }
@@ -39,29 +41,29 @@ enum Silence {
 pub struct Api {
     client: Client,
     at: SocketAddr,
-    /// Of all who have it.
+    /// Reference count of the clones. Reconnecting stops when it reaches zero.
     _owners: Arc<()>,
-    /// A question has timed out.
+    /// Set when a request has timed out.
     met_silence: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoundTrip {
-    /// From publishing a message to receiving it.
+    /// Time from publishing a message to receiving it.
     pub rtt: Duration,
     pub server_name: String,
 }
 
 impl Api {
-    /// To the server that takes clients at `at`, without a name.
+    /// Connects without credentials to the client port at `at`.
     pub async fn connect(at: SocketAddr, deadline: Duration) -> Result<Self, Unanswered> {
         Self::connect_as(at, None, deadline).await
     }
 
-    /// The same as `user`.
+    /// Connects to the client port at `at`, authenticating as `user` if one is given.
     ///
     /// # Errors
-    /// It cannot be reached within `deadline`, or refuses the user.
+    /// Fails if the server cannot be reached within `deadline` or rejects the credentials.
     pub async fn connect_as(
         at: SocketAddr,
         user: Option<&Credentials>,
@@ -69,7 +71,7 @@ impl Api {
     ) -> Result<Self, Unanswered> {
         let (at, owners) = (dialable(at), Arc::new(()));
         let (owned, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
-        // The library waits so long before its very first try, too.
+        // The library also applies this delay before the first connection attempt.
         let delay = move |_| match owned.strong_count() {
             0 => FOREVER,
             _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
@@ -84,7 +86,7 @@ impl Api {
         let options = options
             .name("forest-agent")
             .connection_timeout(deadline)
-            // Each question has a deadline of its own; the library's is ten seconds, and leaves out the connecting.
+            // Each request has its own timeout. The library's is ten seconds and excludes the time spent connecting.
             .request_timeout(None)
             .ignore_discovered_servers()
             .max_reconnects(None)
@@ -96,15 +98,15 @@ impl Api {
         }
     }
 
-    /// What subscribes and publishes.
+    /// Returns the underlying client, for subscribing and publishing.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Sends a message to itself through the server.
+    /// Measures a round trip by sending a message to this client through the server.
     ///
     /// # Errors
-    /// Nothing came back within `deadline`.
+    /// Fails if the message does not come back within `deadline`.
     pub async fn round_trip(&self, deadline: Duration) -> Result<RoundTrip, Unanswered> {
         let trip = timeout(deadline, echo(&self.client)).await;
         let rtt = trip.unwrap_or_else(|_| Err(format!("no answer within {deadline:?}")));
@@ -112,7 +114,8 @@ impl Api {
         Ok(RoundTrip { rtt: rtt.map_err(failed)?, server_name: self.client.server_info().server_name })
     }
 
-    /// Sends `payload` to `subject`.
+    /// Sends `payload` to `subject` and returns the JSON response. A response with an `error` field is returned as an
+    /// error.
     pub async fn request(
         &self,
         subject: &str,
@@ -129,8 +132,10 @@ impl Api {
         }
     }
 
-    /// The same, to a subject that another server has just named: its answer and its subscription can come by different routes,
-    /// the answer first. Only what has reached nobody is sent again.
+    /// Sends a request to a subject that another server has just announced, and retries while there are no responders.
+    ///
+    /// The announcement and the subscription can travel over different routes, so the announcement may arrive first.
+    /// Only a request that reached no subscriber is sent again.
     pub async fn request_announced(
         &self,
         subject: &str,
@@ -146,7 +151,7 @@ impl Api {
         }
     }
 
-    /// As [`Self::request`], a refusal being an answer too.
+    /// Works like [`Self::request`], but returns a response with an `error` field as `Ok`.
     pub async fn answer(
         &self,
         subject: &str,
@@ -159,10 +164,10 @@ impl Api {
         })
     }
 
-    /// The same; `None`: nobody listens there, or nobody who answered within `deadline`.
+    /// Sends a request and returns the response, or `None` if there are no responders or `deadline` passes.
     ///
     /// # Errors
-    /// The connection failed, or what came is no answer.
+    /// Fails if the connection fails or the response is not valid JSON.
     pub async fn heard(
         &self,
         subject: &str,
@@ -189,7 +194,7 @@ impl Api {
             Ok(Err(err)) => return Err(self.unanswered(subject, chain(&err))),
             Ok(Ok(message)) => message,
         };
-        // A part of something larger is answered by nothing.
+        // The server acknowledges a chunk of a larger transfer with an empty response.
         if message.payload.is_empty() {
             return Ok(Ok(Value::Null));
         }
@@ -197,29 +202,29 @@ impl Api {
         reply.map(Ok).map_err(|err| self.unanswered(subject, err.to_string()))
     }
 
-    /// Nothing that could be used came of asking `subject`.
+    /// Builds the error for a failed request to `subject`.
     pub fn unanswered(&self, subject: &str, why: String) -> Unanswered {
         Unanswered { what: format!("{subject} at nats://{}", self.at), why }
     }
 }
 
-/// One long-lived connection, replaced where the server is elsewhere or the user another.
+/// A cached connection that is replaced when the server address or the credentials change.
 ///
 /// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
 #[derive(Debug, Default)]
 pub struct Link {
     known: Option<(SocketAddr, Option<Credentials>, Api)>,
-    /// When it was last made anew for silence, or that was tried.
+    /// Time of the last attempt to reconnect after a timeout.
     renewed: Option<Instant>,
 }
 
 impl Link {
-    /// Lets go of a connection by other credentials than these: it would try them for ever.
+    /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
     pub fn forget_others(&mut self, user: &Credentials) {
         self.known.take_if(|(_, known, _)| known.as_ref() != Some(user));
     }
 
-    /// The connection to the server at `at`, as `user` or without a name.
+    /// Returns a connection to the server at `at`, authenticated as `user` if one is given.
     pub async fn to(
         &mut self,
         at: SocketAddr,
@@ -235,7 +240,8 @@ impl Link {
             let may_renew = self.renewed.is_none_or(|renewed| renewed.elapsed() >= ANEW);
             if may_renew && api.met_silence.swap(false, Ordering::Relaxed) {
                 self.renewed = Some(Instant::now());
-                // A lame duck takes no new client, and serves those that it has.
+                // Keep the old connection on failure: a server in lame duck mode refuses new clients but serves
+                // existing ones.
                 if let Ok(new) = Api::connect_as(at, user, deadline).await {
                     *api = new;
                 }
@@ -253,7 +259,8 @@ fn unconnected(at: SocketAddr, why: String) -> Unanswered {
     Unanswered { what: format!("connecting to nats://{at}"), why }
 }
 
-/// The client's flush only empties its buffers, so a message to oneself is what proves the way there and back.
+/// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's
+/// buffers.
 async fn echo(client: &Client) -> Result<Duration, String> {
     let inbox = client.new_inbox();
     let mut replies = client.subscribe(inbox.clone()).await.map_err(|err| chain(&err))?;

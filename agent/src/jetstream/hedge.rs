@@ -1,15 +1,18 @@
-//! Hedged questions. One that is sent while the lead changes hands is dropped by everybody, though the next leader may be there
-//! milliseconds later: so it is sent again while its answer is waited for. Only for cheap questions that change nothing.
+//! Hedged requests: a request is sent again while earlier attempts are still waiting for a response.
+//!
+//! Every server drops a request that arrives during a leader change, even if the next leader is elected milliseconds
+//! later. Use this only for cheap, read-only requests.
 
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
 
-/// Until it is sent for the second time; twice as long until each further time.
+/// Delay before the second attempt. It doubles for each further attempt.
 const FIRST: Duration = Duration::from_millis(150);
 
-/// What comes first of asking, again and again. `ask` has a deadline of its own, and so that of its first call holds.
+/// Calls `ask` repeatedly and returns the first result. `ask` has its own timeout, so the first call limits the total
+/// time.
 pub async fn hedged<F: Future>(ask: impl Fn() -> F) -> F::Output {
     let (mut asked, mut pause) = (FuturesUnordered::new(), FIRST);
     loop {
@@ -29,7 +32,7 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(2);
 
-    /// Whether there is an answer, and when, where questions are dropped for so long.
+    /// Simulates a server that drops requests for `dropped`. Returns whether a response arrived, and the elapsed time.
     async fn asked(dropped: Duration) -> (bool, Duration) {
         let begun = Instant::now();
         let ask = || async {
@@ -43,7 +46,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dropped_question_costs_a_moment_and_silence_no_more_than_the_deadline() {
+    async fn dropped_request_is_resent_quickly_and_total_wait_is_limited_by_the_timeout() {
         assert_eq!(asked(Duration::ZERO).await, (true, Duration::ZERO));
         assert_eq!(asked(FIRST / 2).await, (true, FIRST));
         assert_eq!(asked(DEADLINE * 9).await, (false, DEADLINE));

@@ -1,4 +1,4 @@
-//! What JetStream holds on a node, as /health tells it. Pure.
+//! Builds the JetStream usage section of `/health` for one node. Pure.
 
 use std::cmp::Reverse;
 
@@ -6,7 +6,7 @@ use forest_core::health::{CopyReport, JetStreamReport, StreamReport};
 
 use crate::jetstream::monitor::{Held, Jsz};
 
-/// From what the server `node` tells of itself, and of the streams that it has a copy of.
+/// Builds the report from the `/jsz` response of the server `node` and the streams that it has a replica of.
 pub fn report(node: &str, jsz: &Jsz, held: &[Held]) -> JetStreamReport {
     let mut details: Vec<_> = held.iter().map(|stream| told(node, stream)).collect();
     let leaderless = details.iter().filter(|stream| stream.leader.is_none()).count();
@@ -44,7 +44,7 @@ fn told(node: &str, stream: &Held) -> StreamReport {
                 lag: copy.lag,
             })
             .collect(),
-        // Nobody but the leader knows how far the others are.
+        // Only the leader knows the state of the other replicas.
         false => vec![CopyReport { node_id: node.to_owned(), current: true, lag: 0 }],
     };
     StreamReport {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_somebody_comes_first_and_then_what_this_node_knows_best() {
+    fn report_lists_leaderless_streams_first_then_locally_led_streams_by_size() {
         let streams = [
             held("SMALL", 1, "n1", &[("n2", true), ("n3", false)]),
             held("LARGE", 9, "n1", &[]),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_streams_those_without_a_leader_and_the_largest_are_told() {
+    fn truncated_report_keeps_leaderless_and_largest_streams() {
         let large = (0..500).map(|n| held(&format!("S{n}"), n, "n1", &[("n2", false)]));
         let streams: Vec<_> = large.chain([held("LOST", 0, "", &[])]).collect();
         let told = report("n1", &Jsz::default(), &streams);

@@ -1,5 +1,5 @@
-//! What NATS servers are asked and told: at their monitoring port ([`monitor`]), as their system account ([`sys`]), and as a
-//! client of JetStream ([`api`], [`client`]). Which servers those are is not known here.
+//! Requests to NATS servers: through the monitoring port ([`monitor`]), the system account ([`sys`]) and the JetStream
+//! API ([`api`], [`client`]). Callers choose which servers to contact.
 
 pub mod api;
 pub mod client;

@@ -1,7 +1,6 @@
-//! The monitoring port of a nats-server, 8222: which questions there are, and their answers.
+//! Client and response types for the HTTP monitoring port of nats-server (8222).
 //!
-//! The answers are read tolerantly: a key that a version does not have is its default, a key we do not use is
-//! passed over.
+//! Parsing is tolerant: a key that a server version lacks gets its default value, and unknown keys are ignored.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -14,51 +13,53 @@ use serde::de::DeserializeOwned;
 
 use crate::fault::{chain, innermost};
 
-/// The most bytes of an answer that are read. Peers are asked too, hundreds at once, and at their addresses may be
-/// anybody.
+/// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
+/// be listening at a peer's address.
 const MAX_ANSWER: usize = 256 << 10;
-/// The same of what our own server alone is asked; that of a large forest stays far below.
+/// Maximum response size in bytes for endpoints that are queried only on the local server. Even a large forest stays
+/// far below it.
 const MAX_OWN: usize = 4 << 20;
-/// From a server that is asked for once.
+/// Timeout for a one-off request.
 const ANSWER: Duration = Duration::from_secs(1);
-/// So often a /healthz is asked that says nothing.
+/// Maximum number of `/healthz` requests while the response is inconclusive.
 const VERDICT_TRIES: usize = 5;
 const ROUTES: &str = "/routez";
 const STREAMS: &str = "/jsz?accounts=true&streams=true&config=true";
-/// The same without what they are configured to be, which is half of it.
+/// Stream details without the stream configurations, which make up half of the response.
 const HELD: &str = "/jsz?accounts=true&streams=true";
 
-/// A question that was not answered as it should be.
+/// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct Unanswered {
-    /// What was asked, with the address.
+    /// The request, including the address it was sent to.
     pub what: String,
-    /// What came instead.
+    /// The cause of the failure.
     pub why: String,
 }
 
-/// /varz: the server in general.
+/// The `/varz` response: general server information.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Varz {
-    /// Its name: the node's id, if it is ours.
+    /// The server name. An engine is named after its node id.
     pub server_name: String,
     pub version: String,
     /// Address that clients connect to; may be unspecified.
     #[serde(default)]
     pub host: String,
-    /// Port that clients connect to; 0 for ever where it is random and was asked for before it was known.
+    /// Port that clients connect to. A random port is reported as 0 permanently if `/varz` was queried before the
+    /// server chose it.
     pub port: u16,
-    /// When it last read its configuration, RFC 3339.
+    /// Time of the last configuration load, in RFC 3339 format.
     #[serde(default)]
     pub config_load_time: String,
-    /// Its cluster; the default on a standalone server.
+    /// Cluster information. A standalone server has the default value.
     #[serde(default)]
     pub cluster: VarzCluster,
-    /// Per cent of one core.
+    /// CPU usage in percent of one core.
     #[serde(default)]
     pub cpu: f64,
-    /// Cores of the machine.
+    /// Number of CPU cores on the machine.
     #[serde(default)]
     pub cores: u32,
     /// Resident memory, bytes.
@@ -66,10 +67,10 @@ pub struct Varz {
     pub mem: u64,
     #[serde(default)]
     pub connections: u64,
-    /// The most clients it takes; below 0: none.
+    /// Maximum number of client connections. A negative value means that no clients are accepted.
     #[serde(default)]
     pub max_connections: i64,
-    /// Clients it had to drop because they did not keep up.
+    /// Number of clients that the server dropped because they did not keep up.
     #[serde(default)]
     pub slow_consumers: u64,
 }
@@ -80,34 +81,36 @@ pub struct VarzCluster {
     pub name: String,
 }
 
-/// /healthz: the server on itself.
+/// The `/healthz` response: the server's own health check.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Healthz {
-    /// `ok`, or what is wrong.
+    /// `ok`, or an error status.
     pub status: String,
-    /// What is wrong, in words.
+    /// Description of the error. Empty if the server is healthy.
     #[serde(default)]
     pub error: String,
 }
 
 impl Healthz {
-    /// Does it not listen everywhere yet?
+    /// Returns whether the server reports that its listeners are not all ready yet.
     pub fn is_starting(&self) -> bool {
         self.status != "ok" && self.error.contains("ready for connections")
     }
 
-    /// A server gives itself a millisecond to look whether it listens. On a busy machine that may be over before it has
-    /// looked at all: it then answers with an error that names no listener (seen with 2.15.1), and is as well as before.
+    /// Returns whether the response is inconclusive.
+    ///
+    /// The server allows one millisecond for checking its listeners. On a busy machine that can expire before the check
+    /// has run. A healthy server then returns an error that names no listener (seen with 2.15.1).
     fn says_nothing(&self) -> bool {
         self.is_starting() && self.error.trim_end().ends_with(':')
     }
 }
 
-/// /jsz: JetStream.
+/// The `/jsz` response: JetStream usage and meta group state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Jsz {
-    /// Not enabled.
+    /// Whether JetStream is disabled.
     pub disabled: bool,
     /// Bytes in memory streams.
     pub memory: u64,
@@ -122,7 +125,7 @@ pub struct Jsz {
 }
 
 impl Jsz {
-    /// Is this a member of a group that has no leader?
+    /// Returns whether the server is in a meta group that has no leader.
     pub fn lacks_leader(&self) -> bool {
         self.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty())
     }
@@ -132,46 +135,46 @@ impl Jsz {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct JszConfig {
-    /// Of memory streams.
+    /// Limit for memory streams.
     pub max_memory: u64,
-    /// Of file streams.
+    /// Limit for file streams.
     pub max_storage: u64,
 }
 
-/// A stream that a server has a copy of.
+/// A stream that a server has a replica of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// Its name; that of another account's bears the account's: `ACCOUNT/STREAM`.
+    /// The stream name, or `ACCOUNT/STREAM` for a stream outside the global account.
     pub name: String,
-    /// How many copies there are.
+    /// Configured number of replicas, or 0 if the configuration was not requested.
     pub replicas: u64,
-    /// When it was made.
+    /// Creation time of the stream.
     pub created: Option<Timestamp>,
     pub messages: u64,
     pub bytes: u64,
-    /// Who has it; `None` on a standalone server.
+    /// The stream's leader and replicas. `None` on a standalone server.
     pub group: Option<StreamGroup>,
 }
 
-/// The servers that have a stream, as one of them sees it.
+/// The Raft group of a stream, as reported by one of its servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct StreamGroup {
     /// Name of the leader; empty while there is none.
     pub leader: String,
-    /// The others; only the leader knows how far they are.
+    /// The other replicas. Only the leader knows their state.
     pub replicas: Vec<StreamReplica>,
 }
 
-/// A copy of a stream as its leader sees it.
+/// A stream replica, as reported by the stream leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct StreamReplica {
     pub name: String,
-    /// Has it all that the leader has?
+    /// Whether the replica has caught up with the leader.
     pub current: bool,
     pub offline: bool,
-    /// How many changes it is behind.
+    /// Number of operations by which the replica is behind the leader.
     pub lag: u64,
 }
 
@@ -213,28 +216,28 @@ struct StreamConfig {
     num_replicas: u64,
 }
 
-/// The meta group as one server sees it.
+/// The meta group, as reported by one server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct MetaCluster {
     /// Name of the leader; empty while there is none.
     pub leader: String,
-    /// How many servers make it up.
+    /// Number of servers in the meta group.
     pub cluster_size: u64,
-    /// The others; only the leader knows them.
+    /// The other members. Only the leader reports them.
     pub replicas: Vec<MetaReplica>,
 }
 
-/// A member of the meta group as the leader sees it.
+/// A member of the meta group, as reported by the meta leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct MetaReplica {
     pub name: String,
     /// Id of the raft peer.
     pub peer: String,
-    /// Has it all that the leader has?
+    /// Whether the member has caught up with the leader.
     pub current: bool,
-    /// Gone for minutes.
+    /// Whether the member has been unreachable for minutes.
     pub offline: bool,
 }
 
@@ -253,32 +256,34 @@ pub struct Route {
     pub remote_id: String,
     /// server_name of the peer.
     pub remote_name: String,
-    /// How long a sign takes there and back, as Go writes it: `1.234ms`.
+    /// Round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
 }
 
 impl Route {
-    /// How long a sign takes there and back; `None`: not measured yet.
+    /// Returns the round-trip time, or `None` if it has not been measured yet.
     pub fn round_trip(&self) -> Option<Duration> {
         self.rtt.parse::<SignedDuration>().ok()?.try_into().ok()
     }
 }
 
-/// Have the servers monitored at these addresses caught up? To be asked before a stream gets a copy more: the leader calls
-/// a server that comes back current as soon as it has heard of it, when it may still have the log of a copy that it lost
-/// meanwhile. As the group's name stays the same, it goes on with that, refuses its vote, and with one server more away
-/// nobody leads the stream (measured with 2.12.8). This closes the usual gap, not every one: some keep such a log though
-/// they have caught up (docs/limits.md).
+/// Checks that the servers at these monitoring addresses have all caught up with the meta group. Call this before
+/// scaling a stream up.
+///
+/// The leader reports a returning server as current as soon as it makes contact. That server may still have the Raft
+/// log of a replica that was removed while it was down. Because the Raft group keeps its name, the server reuses that
+/// log and refuses its vote. If one more server then goes down, the stream has no leader (measured with 2.12.8). This
+/// check covers the common case only: some servers keep such a log after they have caught up (see `docs/limits.md`).
 ///
 /// # Errors
-/// Which has not, or does not answer.
+/// Fails with the address of a server that has not caught up or does not respond.
 pub async fn all_have_caught_up(servers: Vec<SocketAddr>) -> Result<(), Unanswered> {
     let failed = |err: reqwest::Error| Unanswered { what: "/healthz".to_owned(), why: chain(&err) };
     let monitor = Monitor::new(ANSWER).map_err(failed)?;
     try_join_all(servers.into_iter().map(|at| monitor.has_caught_up(at))).await.map(drop)
 }
 
-/// Asks one server after another; keeps connections open between two looks.
+/// HTTP client for the monitoring port of any server. It keeps connections open between probes.
 #[derive(Debug, Clone)]
 pub struct Monitor {
     http: Client,
@@ -286,12 +291,12 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// A monitor that waits for each answer for `deadline`.
+    /// Creates a client that uses `deadline` as the timeout for each request.
     pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
         install_crypto();
         let http = Client::builder()
             .no_proxy()
-            // Plain HTTP: the system's certificates, hundreds of them, would be read for nothing.
+            // The port speaks plain HTTP, so skip loading the hundreds of system root certificates.
             .tls_certs_only([])
             .timeout(deadline)
             .redirect(reqwest::redirect::Policy::none())
@@ -299,18 +304,18 @@ impl Monitor {
         Ok(Self { http, deadline })
     }
 
-    /// How long it waits for each answer.
+    /// Returns the timeout for each request.
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// /varz of the server at `at`.
+    /// Fetches `/varz` from the server at `at`.
     pub async fn varz(&self, at: SocketAddr) -> Result<Varz, Unanswered> {
         self.get(at, "/varz").await
     }
 
-    /// /healthz of the server at `at`, of the server itself and of JetStream's being enabled. Its body says what
-    /// is wrong, whatever the HTTP status.
+    /// Fetches `/healthz` from the server at `at`, checking only the server itself and that JetStream is enabled. The
+    /// body is parsed regardless of the HTTP status, because it describes the error.
     pub async fn healthz(&self, at: SocketAddr) -> Result<Healthz, Unanswered> {
         self.verdict(at, "/healthz?js-enabled-only=true").await
     }
@@ -325,10 +330,10 @@ impl Monitor {
         self.get(at, path).await
     }
 
-    /// Has the server at `at` done all that the meta group decided while it was away?
+    /// Checks that the server at `at` has applied everything that the meta group committed while the server was down.
     ///
     /// # Errors
-    /// Not yet, or no answer.
+    /// Fails if the server has not caught up yet or does not respond.
     pub async fn has_caught_up(&self, at: SocketAddr) -> Result<(), Unanswered> {
         const PATH: &str = "/healthz?js-meta-only=true";
         let told = self.verdict(at, PATH).await?;
@@ -336,17 +341,18 @@ impl Monitor {
         if told.status == "ok" { Ok(()) } else { Err(Unanswered { what: what(), why: told.error }) }
     }
 
-    /// /jsz of the server at `at`.
+    /// Fetches `/jsz` from the server at `at`.
     pub async fn jsz(&self, at: SocketAddr) -> Result<Jsz, Unanswered> {
         self.get(at, "/jsz").await
     }
 
-    /// The streams that the server at `at` has a copy of.
+    /// Returns the streams that the server at `at` has a replica of.
     pub async fn streams(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
         self.held(at, STREAMS).await
     }
 
-    /// The same, without how many copies they are to have.
+    /// Returns the streams on the server at `at` without their configured replica counts, which makes the request
+    /// cheaper.
     pub async fn holdings(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
         self.held(at, HELD).await
     }
@@ -369,12 +375,12 @@ impl Monitor {
         Ok(streams.collect())
     }
 
-    /// /routez of the server at `at`.
+    /// Fetches `/routez` from the server at `at`.
     pub async fn routez(&self, at: SocketAddr) -> Result<Routez, Unanswered> {
         self.get(at, ROUTES).await
     }
 
-    /// Does NimsForest's own /health at `at` say that it is well?
+    /// Checks that NimsForest's own `/health` endpoint at `at` returns a success status.
     pub async fn health(&self, at: SocketAddr) -> Result<(), Unanswered> {
         let url = format!("http://{}/health", dialable(at));
         let answer = self.read(&url, MAX_ANSWER).await;
@@ -420,7 +426,7 @@ impl Monitor {
     }
 }
 
-/// Where to dial what listens at `listen`: the loopback address in place of the unspecified one.
+/// Returns the address to dial for a listen address, replacing an unspecified IP with loopback.
 pub fn dialable(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -430,9 +436,9 @@ pub fn dialable(listen: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listen.port())
 }
 
-/// Makes ring the process's TLS provider; without one, the first client panics. Again is harmless.
+/// Installs `ring` as the process-wide TLS provider. Without a provider, creating the first client panics. Idempotent.
 pub fn install_crypto() {
-    // Fails where one is installed already, which is as good.
+    // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 

@@ -1,8 +1,8 @@
-//! Taking a server out of the meta group, also where its leader is stuck.
+//! Peer-removes a server from the meta group, with a workaround for a stuck meta leader.
 //!
-//! A leader may go on believing in a change of members that all have long applied, and refuse every other (seen with
-//! nats-server 2.12.8, of one that had joined at the same moment as another). It says the same while a real change waits
-//! for votes, so only one that keeps saying it is told to let another lead.
+//! A leader can keep treating a membership change as pending long after every server has applied it, and then refuses
+//! all further changes (seen with nats-server 2.12.8, after two servers joined at the same moment). It returns the same
+//! error while a real change is waiting for votes, so it is asked to step down only if the error persists.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,14 +11,16 @@ use crate::jetstream::client::Api;
 use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::sys;
 
-/// What a leader says while it believes that a server is being taken in or out.
+/// Error text that the leader returns while it considers a membership change to be pending.
 const IS_CHANGING: &str = "member change is in progress";
-/// A real change takes one round of votes, and a leader that gets none for so long gives up by itself.
+/// Time for which a leader must keep refusing to count as stuck. A real change takes one round of votes, and a leader
+/// that gets no votes for this long steps down by itself.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Tries that fail are repeated sooner: a refusal that is so old was of another removal.
+/// Age at which a refusal is discarded. Failed attempts are retried sooner, so an older refusal belongs to another
+/// removal.
 const FORGOTTEN: Duration = Duration::from_secs(120);
 
-/// Remembers who has refused, from one try to the next. Clones share that.
+/// Sends peer-remove requests and tracks the leader's refusals across attempts. Clones share that state.
 #[derive(Debug, Clone)]
 pub struct Remover {
     patience: Duration,
@@ -32,16 +34,18 @@ impl Default for Remover {
 }
 
 impl Remover {
-    /// One that lets a leader refuse for so long.
+    /// Creates a remover that treats a leader as stuck once it has refused for `patience`.
     #[must_use]
     pub fn new(patience: Duration) -> Self {
         Self { patience, refusing: Arc::default() }
     }
 
-    /// One try to take the server `name` out of the group that `leader` leads. The caller has just seen that it may go.
+    /// Makes one attempt to peer-remove the server `name` from the meta group led by `leader`. The caller must have
+    /// just checked that the removal is safe.
     ///
     /// # Errors
-    /// No answer within `deadline`, or a refusal. Also where the leader has made way: who leads next may be `name`.
+    /// Fails if the leader refuses or does not respond within `deadline`. It also fails after making a stuck leader
+    /// step down, because `name` may become the next leader.
     pub async fn remove(
         &self,
         api: &Api,
@@ -68,12 +72,13 @@ impl Remover {
     }
 }
 
-/// The leader that has refused every try since a moment.
+/// The leader that has refused every recent attempt, and the time of its first refusal.
 #[derive(Debug, Default)]
 struct Refusing(Option<(String, Instant)>);
 
 impl Refusing {
-    /// Notes a try, and who refused it so if anybody did. After `true` the count begins anew. Pure.
+    /// Records an attempt and returns whether the leader is stuck, which resets the timer. `refuser` is the leader that
+    /// refused because of a pending membership change, if any. Pure.
     fn is_stuck(&mut self, refuser: Option<&str>, now: Instant, patience: Duration) -> bool {
         match (self.0.take(), refuser) {
             (Some((before, since)), Some(leader))
@@ -95,7 +100,7 @@ impl Refusing {
 mod tests {
     use super::*;
 
-    /// The seconds of those tries after which the leader is to make way.
+    /// Returns the times, in seconds, of the attempts after which the leader is asked to step down.
     fn stuck_at(tries: &[(u64, Option<&str>)]) -> Vec<u64> {
         let (begun, mut refusing) = (Instant::now(), Refusing::default());
         let is_stuck = |(second, refuser): &&(u64, Option<&str>)| {
@@ -105,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_leader_that_refuses_every_try_for_long_makes_way_and_that_once() {
+    fn leader_is_stuck_only_after_refusing_continuously_and_the_timer_then_resets() {
         let (a, b) = (Some("a"), Some("b"));
         assert_eq!(stuck_at(&[(0, a), (9, a), (10, a), (11, a), (20, a), (21, a)]), [10, 21]);
         assert_eq!(stuck_at(&[(0, a), (30, b), (39, b), (60, a)]), [0; 0]);

@@ -1,5 +1,5 @@
-//! Does anything at all come from a server's ports? Asked only where its answers fail, to tell one that hangs from one
-//! that is not well.
+//! Liveness probe: checks whether a server sends any data on its ports. It runs only after normal requests have failed,
+//! to distinguish a hung server from one that is merely unhealthy.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,29 +9,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// What came from the ports of a server.
+/// The result of probing a server's ports, ordered from least to most evidence that the server is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sound {
-    /// No connection comes about, and nobody refuses it: the cause may lie between, a firewall perhaps.
+    /// The connection was neither established nor refused. The cause may be in the network, such as a firewall.
     Cut,
     /// Connections are refused.
     Refused,
-    /// The kernel takes connections for it, and nothing comes.
+    /// The kernel accepts the connection, but the server sends nothing.
     Mute,
-    /// Something, to the point or not: it lives.
+    /// The server sent some data, so it is alive.
     Heard,
 }
 
-/// What one look tells of whether a server is of any use.
+/// The result of one liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Signs {
-    /// Of its ports.
+    /// Status of the server's ports.
     pub sound: Sound,
-    /// Is JetStream there? `None`: that cannot be told.
+    /// Whether JetStream is available, or `None` if that is unknown.
     pub jetstream: Option<bool>,
 }
 
-/// Of the ports at `monitor` and, where it is known, `client`, the one that says more; within twice `deadline`.
+/// Probes the monitoring port and, if known, the client port, and returns the better status. Takes at most twice
+/// `deadline`.
 pub async fn listen(monitor: SocketAddr, client: Option<SocketAddr>, deadline: Duration) -> Sound {
     let client = async {
         match client {
@@ -44,7 +45,7 @@ pub async fn listen(monitor: SocketAddr, client: Option<SocketAddr>, deadline: D
     monitor.max(client)
 }
 
-/// Of the client port at `at`: there a server speaks first.
+/// Probes the client port at `at`, where the server sends its greeting without being asked.
 pub async fn greeting(at: SocketAddr, deadline: Duration) -> Sound {
     hear(at, "", deadline).await
 }
@@ -61,7 +62,7 @@ async fn hear(at: SocketAddr, question: &str, deadline: Duration) -> Sound {
     };
     match timeout(deadline, heard).await {
         Ok(Ok(_)) => Sound::Heard,
-        // Closed without a word: as good as refused.
+        // Treat a connection that is closed without any data as refused.
         Ok(Err(_)) => Sound::Refused,
         Err(_) => Sound::Mute,
     }
@@ -76,7 +77,7 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(200);
 
     #[tokio::test]
-    async fn whoever_says_anything_lives() {
+    async fn probe_distinguishes_silent_responding_and_closed_ports() {
         let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = mute.local_addr().unwrap();
         assert_eq!(listen(at, None, SHORT).await, Sound::Mute);

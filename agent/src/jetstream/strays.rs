@@ -1,5 +1,6 @@
-//! Streams with a replica on the witness, which is small and goes one day. Servers of ours never place one there
-//! (`unique_tag`); NimsForest cannot be told so.
+//! Finds stream replicas on the witness and moves them off, because the witness is small and temporary.
+//!
+//! Servers configured by the agent never place a replica there (`unique_tag`). NimsForest has no such setting.
 
 use std::time::Duration;
 
@@ -14,9 +15,10 @@ use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::streams::{self, Order, Stay, Stream};
 use crate::jetstream::untagged;
 
-/// The account of clients that give no name, which NimsForest's are; only theirs can be changed from outside.
+/// The global account, used by clients without credentials, including NimsForest's. The agent can change only its
+/// streams.
 const ANONYMOUS: &str = "$G";
-/// How long one stream may take to come to stand as it was told to.
+/// Timeout for moving one stream off the witness.
 const SETTLE: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(200);
 
@@ -27,7 +29,7 @@ pub struct Stray {
     pub stream: String,
 }
 
-/// Every stream on the server `name`, asked through the system account.
+/// Lists the streams on the server `name` through the system account.
 pub async fn on(api: &Api, name: &str, deadline: Duration) -> Result<Vec<Stray>, Unanswered> {
     #[derive(Deserialize)]
     struct Reply {
@@ -62,11 +64,12 @@ pub async fn on(api: &Api, name: &str, deadline: Duration) -> Result<Vec<Stray>,
     Ok(found)
 }
 
-/// Brings `stray` off the server `witness`, by an anonymous client; `nodes` are the real ones in the meta group. What was
-/// done, in words.
+/// Moves `stray` off the server `witness` using an anonymous client, and returns a description of what was done.
+/// `nodes` are the members of the meta group other than the witness.
 ///
 /// # Errors
-/// `stream_on_witness`: it is another account's, the server refuses, or it does not come to stand in time.
+/// Fails with `stream_on_witness` if the stream belongs to another account, the server keeps refusing, or the move
+/// times out.
 pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) -> Result<String, Fault> {
     let Stray { account, stream } = stray;
     let fault = |why: String| {
@@ -111,7 +114,8 @@ pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) ->
     }
 }
 
-/// What `stream` needs to be off the witness. `joined`: its only copy was there, and it has got another.
+/// Returns the next step to move `stream` off the witness. `joined` means that its only replica was on the witness and
+/// it has been scaled up for the move.
 fn due(stream: &Stream, witness: &str, nodes: &[String], joined: bool, refused: bool) -> Order {
     let count = nodes.len().max(1);
     let stay = Stay { goes: witness, count, current: nodes, pinned: joined, refused, turn: 0 };
@@ -135,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_case_has_its_way() {
+    fn next_step_off_the_witness_depends_on_replicas_and_leader() {
         let stream = |replicas, leader: &str, others: &[(&str, bool)]| Stream {
             replicas,
             leader: Some(leader.to_owned()).filter(|leader| !leader.is_empty()),
@@ -150,7 +154,7 @@ mod tests {
             (2, "w", &[("n1", true)], 1, false, Order::StepDown),
             (2, "w", &[("n1", false)], 1, false, Order::Wait),
             (1, "n1", &[], 1, false, Order::Settled),
-            // What lies on the witness alone goes by way of two.
+            // A stream whose only replica is on the witness is first scaled up to two replicas.
             (1, "w", &[], 1, false, Order::Join(2)),
             (2, "w", &[("n1", false)], 1, true, Order::Wait),
             (2, "w", &[("n1", true)], 1, true, Order::Lead("n1".to_owned())),

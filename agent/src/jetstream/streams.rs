@@ -1,31 +1,34 @@
-//! What a stream needs before a node may go, from what its leader tells of it. Pure.
+//! Plans the evacuation of a stream from a leaving node, based on the state reported by the stream leader. Pure.
 //!
-//! A copy is never taken away before there is another that is current. With more replicas than nodes that stay, the
-//! one here is given up and then their number lowered: that way the right one goes.
-//! 2.15 refuses this order, so that the number is lowered first, and then it is given up if it is still here. A lone copy is moved by a placement that names another node, which is taken off again afterwards;
-//! one of several is given up by its peer's removal, which chooses a free node where there is one.
+//! A replica is never removed before another one is current.
+//!
+//! - If the stream has more replicas than nodes remain, the leaving node is peer-removed first and the stream is then
+//!   scaled down, so that the right replica is dropped. nats-server 2.15 refuses that order. The stream is then scaled
+//!   down first, and the node is peer-removed if it still has a replica.
+//! - A single replica is moved by a temporary placement that names another node.
+//! - One of several replicas is moved by a peer-remove, for which the server picks a free node if there is one.
 
 use serde_json::Value;
 
-/// A stream as its leader tells of it.
+/// The state of a stream, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Stream {
     pub name: String,
-    /// Its whole configuration, for an update of it.
+    /// The complete stream configuration, which an update request needs.
     pub config: Value,
-    /// Replicas wanted.
+    /// Configured number of replicas.
     pub replicas: usize,
     pub leader: Option<String>,
     /// The other replicas, and whether each is current.
     pub others: Vec<(String, bool)>,
-    /// Is a change of it under way?
+    /// Whether a change of the replica set is in progress (the server reports `cluster.desired`).
     pub settling: bool,
-    /// Number of its last message, which never goes back.
+    /// Sequence number of the last message. It never decreases.
     pub last_seq: u64,
 }
 
 impl Stream {
-    /// From an item of `$JS.API.STREAM.LIST`.
+    /// Parses an item of a `$JS.API.STREAM.LIST` response. Returns `None` if the item has no configuration or name.
     pub fn of(item: &Value) -> Option<Self> {
         let config = item.get("config")?;
         let cluster = item.get("cluster");
@@ -64,12 +67,12 @@ impl Stream {
         self.leader.as_deref() == Some(node) || self.others.iter().any(|(other, _)| other == node)
     }
 
-    /// The placement as configured; null where there is none.
+    /// Returns the configured placement, or null if there is none.
     pub fn placement(&self) -> Value {
         self.config.get("placement").cloned().unwrap_or_default()
     }
 
-    /// Its configuration with another value of `key`; null takes it out.
+    /// Returns the configuration with `key` set to `value`. A null value removes the key.
     pub fn with(&self, key: &str, value: Value) -> Value {
         let mut config = self.config.clone();
         if let Some(config) = config.as_object_mut() {
@@ -83,46 +86,46 @@ impl Stream {
     }
 }
 
-/// What a stream needs.
+/// The next step in evacuating a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
-    /// Nothing: it is whole without the node.
+    /// Nothing is left to do: the stream no longer depends on the leaving node.
     Settled,
-    /// Time: a change is under way, or a replica catches up.
+    /// Wait, because a change or an election is in progress or a replica is catching up.
     Wait,
-    /// Another replica leads it.
+    /// Make the stream leader step down.
     StepDown,
-    /// The one on this node leads it.
+    /// Transfer leadership to the replica on the named node.
     Lead(String),
-    /// It gets so many replicas for a while, that another node has it as well.
+    /// Temporarily scale up to this many replicas, so that another node gets one.
     Join(usize),
-    /// So many replicas, for no more nodes stay.
+    /// Scale down to this many replicas, because too few nodes remain.
     Lower(usize),
-    /// Its replica here goes, to a free node where there is one.
+    /// Peer-remove the replica on the leaving node. The server moves it to a free node if there is one.
     GiveUp,
-    /// Its only copy moves to this node.
+    /// Move the only replica to the named node by setting a placement.
     Pin(String),
-    /// It is pinned no more.
+    /// Restore the configuration from before the move.
     Unpin,
 }
 
-/// The situation that all streams share.
+/// The context in which a stream's next evacuation step is planned.
 #[derive(Debug, Clone, Copy)]
 pub struct Stay<'a> {
     pub goes: &'a str,
-    /// How many stay.
+    /// Number of nodes that remain.
     pub count: usize,
-    /// Those of them that are current in the meta group.
+    /// The remaining nodes that are current in the meta group.
     pub current: &'a [String],
-    /// Was this stream pinned by us?
+    /// Whether the agent has temporarily reconfigured this stream to move it.
     pub pinned: bool,
-    /// Was the last thing refused that was asked for it?
+    /// Whether the last request for this stream was refused.
     pub refused: bool,
-    /// A number that differs from stream to stream and from try to try: spreads them.
+    /// A number that varies by stream and attempt, used to spread streams over the target nodes.
     pub turn: usize,
 }
 
-/// Says what `stream` needs.
+/// Returns the next step in evacuating `stream`.
 pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
     let Some(leader) = stream.leader.as_deref() else {
         return Order::Wait;
@@ -131,18 +134,18 @@ pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
     let elsewhere = |(name, current): &(String, bool)| name != stay.goes && *current;
     if stream.replicas > stay.count && stay.count > 0 {
         return match leads {
-            // Replicas of a change under way may be called current before they have caught up.
+            // During a change, replicas may be reported as current before they have caught up.
             _ if stream.settling => Order::Wait,
             true if stream.others.iter().any(elsewhere) => Order::StepDown,
-            // Who leads is kept: lowered now it would be the one that goes.
+            // Scaling down keeps the leader, which is still the leaving node.
             true if !stream.others.is_empty() => Order::Wait,
-            // Lowered with several left, the server chooses who goes.
+            // If several replicas remain after scaling down, the server chooses which to drop. So peer-remove first.
             _ if stay.count > 1 && stream.is_on(stay.goes) && !stay.refused => Order::GiveUp,
             _ => Order::Lower(stay.count),
         };
     }
     if !stream.is_on(stay.goes) {
-        // A replica on a node that is dead is not waited for.
+        // Do not wait for a replica on a dead node.
         let behind = |(name, current): &(String, bool)| !current && stay.current.contains(name);
         return match stay.pinned {
             _ if stream.settling || stream.others.iter().any(behind) => Order::Wait,
@@ -151,7 +154,7 @@ pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
         };
     }
     if stream.replicas <= 1 {
-        // While it moves, both ends are its replicas.
+        // During a move, both the source and the target are listed as replicas.
         if stream.settling || !stream.others.is_empty() || stay.current.is_empty() {
             return Order::Wait;
         }

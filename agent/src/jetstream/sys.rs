@@ -1,5 +1,5 @@
-//! Asking and steering the servers of a cluster through its system account. Answers are read tolerantly; every
-//! question has a deadline.
+//! Queries and controls the servers of a cluster through the system account. Responses are parsed tolerantly, and every
+//! request has a timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use crate::jetstream::client::Api;
 use crate::jetstream::hedge::hedged;
 use crate::jetstream::monitor::{Jsz, Unanswered};
 
-/// What the leader says of a server that is not in its group.
+/// Error text that the meta leader returns for a server that is not in the meta group.
 const NOT_A_MEMBER: &str = "not a member of the cluster";
 
 const STEP_DOWN: &str = "$JS.API.META.LEADER.STEPDOWN";
 
-/// The meta group, as its leader tells.
+/// The meta group, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Group {
     pub leader: String,
-    /// Every voter, the leader among them.
+    /// All voters, including the leader.
     pub members: Vec<Member>,
 }
 
@@ -29,12 +29,12 @@ pub struct Group {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Member {
     pub name: String,
-    /// Has it all that the leader has, and answers?
+    /// Whether the member is online and has caught up with the leader.
     pub current: bool,
 }
 
 impl Group {
-    /// From the leader's own /jsz; `None` where it is of no leader.
+    /// Builds the meta group from the leader's own `/jsz` response. Returns `None` if the response names no leader.
     pub fn of(jsz: &Jsz) -> Option<Self> {
         let meta = jsz.meta_cluster.as_ref().filter(|meta| !meta.leader.is_empty())?;
         let others = meta.replicas.iter();
@@ -46,8 +46,8 @@ impl Group {
         Some(Self { leader: meta.leader.clone(), members: std::iter::once(leader).chain(others).collect() })
     }
 
-    /// The same, with the names of voters that the leader itself has not heard of since its start, and so knows by
-    /// their ids alone, taken from `known`.
+    /// Fills in member names from `known`. The leader reports a voter only by its peer id if it has had no contact with
+    /// that voter since it started.
     pub fn named(mut self, known: &BTreeSet<String>) -> Self {
         for member in self.members.iter_mut().filter(|member| !known.contains(&member.name)) {
             if let Some(name) = known.iter().find(|name| member.name.contains(&peer_id(name))) {
@@ -66,20 +66,20 @@ impl Group {
     }
 }
 
-/// What a server of this name is called in the meta group: 8 characters of its digest.
+/// Returns the Raft peer id of the server `name`: 8 characters derived from the SHA-256 of the name.
 pub fn peer_id(name: &str) -> String {
     const CHARACTERS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let digest = Sha256::digest(name);
     digest.iter().take(8).map(|byte| char::from(CHARACTERS[usize::from(*byte) % CHARACTERS.len()])).collect()
 }
 
-/// The meta group, asked of its leader wherever that runs; `None`: nobody leads.
+/// Fetches the meta group from its leader, on whichever node that runs. Returns `None` if no leader responds.
 ///
 /// # Errors
-/// The answer is none of a server.
+/// Fails if the connection fails or the response cannot be parsed.
 pub async fn group(api: &Api, deadline: Duration) -> Result<Option<Group>, Unanswered> {
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
-    // Only the leader answers this; without one nobody does.
+    // Only the leader responds to this request, so it times out if there is none.
     let question = json!({"leader_only": true}).to_string();
     let heard = hedged(|| api.heard(subject, question.clone().into(), deadline));
     let Some(mut reply) = heard.await? else { return Ok(None) };
@@ -88,16 +88,16 @@ pub async fn group(api: &Api, deadline: Duration) -> Result<Option<Group>, Unans
     Ok(Group::of(&jsz))
 }
 
-/// What a server tells the others of itself.
+/// Server information from a `$SYS.REQ.SERVER.PING` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Told {
-    /// The tags by which streams are placed on it.
+    /// The server tags used for stream placement.
     pub tags: Vec<String>,
     pub ver: String,
 }
 
-/// What the server `name` tells of itself.
+/// Fetches the tags and version of the server `name`.
 pub async fn told(api: &Api, name: &str, deadline: Duration) -> Result<Told, Unanswered> {
     let subject = "$SYS.REQ.SERVER.PING";
     let question = json!({"server_name": name}).to_string();
@@ -107,19 +107,19 @@ pub async fn told(api: &Api, name: &str, deadline: Duration) -> Result<Told, Una
     serde_json::from_value(server).map_err(|err| failed(err.to_string()))
 }
 
-/// Asks the meta leader to let another lead.
+/// Asks the meta leader to step down.
 pub async fn step_down(api: &Api, deadline: Duration) -> Result<(), Unanswered> {
     api.request(STEP_DOWN, "".into(), deadline).await.map(drop)
 }
 
-/// Asks the meta leader to let the server with this tag lead.
+/// Asks the meta leader to transfer leadership to the server that has `tag`.
 pub async fn step_down_for(api: &Api, tag: &str, deadline: Duration) -> Result<(), Unanswered> {
     let body = json!({"placement": {"tags": [tag]}}).to_string();
     api.request(STEP_DOWN, body.into(), deadline).await.map(drop)
 }
 
-/// Takes the server `name` out of the meta group. A live one's JetStream is disabled by it. One that is not in it
-/// any more is as it should be.
+/// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
+/// server is no longer a member.
 pub(super) async fn remove(api: &Api, name: &str, deadline: Duration) -> Result<(), Unanswered> {
     let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
     match api.request("$JS.API.SERVER.REMOVE", body.into(), deadline).await {
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_known_by_its_id_alone_gets_its_name() {
+    fn voter_reported_only_by_peer_id_gets_its_name() {
         // These ids come from real servers.
         for (name, id) in [
             ("n1", "fjFyEjc1"),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_is_the_leader_and_its_replicas() {
+    fn meta_group_is_built_from_the_leader_and_its_replicas() {
         let jsz = r#"{"meta_cluster":{"leader":"n1","cluster_size":3,"replicas":[
             {"name":"n2","current":true},{"name":"w","current":true,"offline":true}]}}"#;
         let group = Group::of(&serde_json::from_str(jsz).unwrap()).unwrap();

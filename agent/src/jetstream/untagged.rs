@@ -1,18 +1,20 @@
-//! How a stream leaves a node where no server bears a tag by which it could be placed, as beside NimsForest: a lone copy
-//! gets company, one of those leads, and then there are as many copies as before. Pure.
+//! Plans the evacuation of a stream when the servers have no placement tags, as in a NimsForest cluster. Pure.
+//!
+//! A stream with a single replica is scaled up, leadership moves to a new replica, and the stream is scaled down again.
 
 use super::streams::{Order, Stay, Stream};
 
-/// With fewer nodes there is a witness, and a copy that makes way would come to lie there, and from there back here.
+/// Minimum number of remaining nodes for a peer-remove to work. With fewer there is a witness, and the replica would
+/// move to the witness and from there back to the leaving node.
 const ENOUGH: usize = 3;
 
-/// Is it a stream for [`order`]? The others make way as anywhere.
+/// Returns whether [`order`] must plan this stream. Other streams are evacuated in the usual way.
 #[must_use]
 pub fn is_due(stream: &Stream, stay: Stay<'_>) -> bool {
     stay.pinned || stream.replicas <= 1 || stay.count < ENOUGH
 }
 
-/// Says what `stream` needs, so that nothing of it is on the node that goes.
+/// Returns the next step in evacuating `stream` from the leaving node.
 #[must_use]
 pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
     let Some(leader) = &stream.leader else { return Order::Wait };
@@ -26,7 +28,7 @@ pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
             false if stream.replicas > 1 && (stream.replicas > stay.count || stream.is_on(stay.goes)) => {
                 Order::Lower(1)
             }
-            // The copy here is just being given up.
+            // The replica on the leaving node is already being removed.
             false if stream.is_on(stay.goes) => Order::Wait,
             false => Order::Settled,
         };
@@ -34,7 +36,7 @@ pub fn order(stream: &Stream, stay: Stay<'_>) -> Order {
     match stream.others.iter().find(|(node, _)| stays(node)) {
         Some((node, true)) => Order::Lead(node.clone()),
         Some((_, false)) => Order::Wait,
-        // The first may have come to lie on a witness.
+        // Scale up again if necessary, because the first extra replica may have been placed on a witness.
         None => Order::Join(stream.replicas + 1),
     }
 }
@@ -55,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_copy_gets_company_which_leads_and_stays() {
+    fn single_replica_moves_by_scale_up_leader_transfer_and_scale_down() {
         let current = ["n2".to_owned()];
         let next = |stream: &Stream, pinned| {
             let stay = Stay { goes: "n1", count: 1, current: &current, pinned, refused: false, turn: 0 };
@@ -74,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_copies_one_stays_where_a_witness_would_get_the_next() {
+    fn stream_is_scaled_down_to_one_replica_when_the_witness_would_get_a_replica() {
         let current = ["n2".to_owned(), "n3".to_owned()];
         let stay = Stay { goes: "n1", count: 2, current: &current, pinned: false, refused: false, turn: 0 };
         let three = [("n2", true), ("n3", true)];

@@ -2,7 +2,7 @@
 
 use forest_core::version::{MIN_SUPPORTED, Version};
 
-/// From here on a server that comes back acknowledges nothing that is lost.
+/// First version in which a restarted server does not acknowledge messages that are then lost.
 const KEEPS: Version = Version::new(2, 15, 0);
 
 /// Returns whether a server of this version must catch up with its peers before it accepts clients. See `cluster::door`.
@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_versions_that_lose_messages_have_a_door() {
+    fn versions_before_2_15_need_the_client_gate() {
         let needs = |text: &str| needs_door(text.parse().unwrap());
         assert!(["2.12.0", "2.12.8", "2.14.6"].into_iter().all(needs));
         assert!(!["2.15.1", "3.0.0"].into_iter().any(needs));

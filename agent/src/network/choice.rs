@@ -1,4 +1,5 @@
-//! Which address `address: auto` takes, and why: a pure function of what the machine has.
+//! Selects the address for `address: auto` and explains the choice. This is a pure function of the host's interfaces
+//! and addresses.
 
 use std::fmt;
 
@@ -7,39 +8,40 @@ use forest_core::address::{Address, Class};
 use super::nature::{Place, place};
 use super::{Assigned, Network};
 
-/// So many addresses that were not taken are told.
+/// Maximum number of rejected addresses that an explanation lists.
 const MOST_TOLD: usize = 8;
 
-/// An address for the node.
+/// The address selected for the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
     pub address: Address,
-    /// Why this one, and why not the others: for a person.
+    /// Human-readable reason why this address was selected and the others were not.
     pub why: String,
 }
 
-/// How good an address is; the least is the best.
+/// Sort key of a usable address. The smallest key is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
-    /// Only where there is no other: deprecated, or on an interface without carrier.
+    /// Whether the address is a last resort, because it is deprecated or its interface has no carrier.
     pub(super) worn: bool,
     place: Place,
     class: Class,
-    /// The oldest: what comes later may go again, as floating addresses do.
+    /// Creation time. Older addresses win because later ones, such as floating IPs, may disappear again.
     since: u32,
     address: Address,
 }
 
-/// Why an address is not taken.
+/// Reason why an address is not selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// The kernel still asks whether another machine has it.
+    /// Duplicate address detection is still running.
     Unchecked,
-    /// It may be right in a moment.
+    /// A transient condition that may clear soon.
     Passing(&'static str),
-    /// Only who is on the same tunnel reaches it: never taken by itself, and kept by a node that has it.
+    /// Only hosts on the same tunnel can reach the address. It is never selected automatically, but a node that already
+    /// uses it keeps it.
     Narrow(&'static str),
-    /// It is not for others to know.
+    /// The address is permanently unsuitable for advertising to peers.
     Lasting(&'static str),
 }
 
@@ -52,10 +54,10 @@ impl Flaw {
     }
 }
 
-/// The best address that the machine has.
+/// Returns the host's best address.
 ///
 /// # Errors
-/// There is none; what there is instead.
+/// Fails if no address is usable. The error lists the rejected addresses.
 pub fn best(network: &Network) -> Result<Choice, Unfit> {
     let judged = network.addresses.iter().filter_map(|assigned| judge(network, assigned).ok());
     let rank = judged.min().ok_or_else(|| Unfit(told(network, None)))?;
@@ -64,7 +66,8 @@ pub fn best(network: &Network) -> Result<Choice, Unfit> {
     Ok(Choice { address: rank.address, why: explained(network, rank.address, &why) })
 }
 
-/// The addresses that others cannot reach, each with its interface and why; empty where there are no addresses at all.
+/// Error for a host without a usable address. Lists the rejected addresses, each with its interface and the reason. The
+/// list is empty if the host has no addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unfit(String);
 
@@ -74,7 +77,7 @@ impl fmt::Display for Unfit {
     }
 }
 
-/// How good an address is.
+/// Returns the rank of an address, or the reason why it is unusable.
 pub(super) fn judge(network: &Network, assigned: &Assigned) -> Result<Rank, Flaw> {
     let Assigned { address, since, .. } = *assigned;
     let class = address.class();
@@ -95,7 +98,7 @@ pub(super) fn judge(network: &Network, assigned: &Assigned) -> Result<Rank, Flaw
     }
 }
 
-/// `why` the address is taken, behind it its interface, and what is to be said of the others.
+/// Formats the selected address with its interface, the reason `why`, and the addresses that were not selected.
 pub(super) fn explained(network: &Network, address: Address, why: &str) -> String {
     let interface = network.assigned(address).and_then(|assigned| network.link(assigned.link));
     let at = interface.map(|link| format!(" of {}", link.name)).unwrap_or_default();
@@ -104,7 +107,7 @@ pub(super) fn explained(network: &Network, address: Address, why: &str) -> Strin
     format!("{address}{at}: {why}{others}")
 }
 
-/// The other addresses that somebody might have expected, and what is wrong with them.
+/// Lists the other addresses that an operator might have expected, each with its flaw if it has one.
 fn told(network: &Network, taken: Option<Address>) -> String {
     let expected = |assigned: &&Assigned| {
         Some(assigned.address) != taken && (taken.is_none() || assigned.address.class() < Class::LinkLocal)

@@ -1,7 +1,8 @@
-//! The address in use is kept while it stands, whatever better ones come: a floating address does not move the node.
+//! Keeps the node's address stable. The address in use is kept as long as it is valid, even if better ones appear, so a
+//! floating IP does not move the node.
 //!
-//! Where it goes away, it is waited for a little, as after a reboot or while a cable is changed; then the best of the
-//! others stands in for it until it is back. Pure: time is handed in.
+//! If the address disappears, as after a reboot or a cable change, the node waits briefly for it. It then falls back to
+//! the best remaining address until the original returns. The module is pure: the caller passes in the time.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,12 @@ use forest_core::address::Address;
 use super::choice::{Choice, Flaw, Unfit, best, explained, judge};
 use super::{Assigned, Network};
 
-/// An address that went away is waited for so long.
+/// Maximum wait for a missing address to return before falling back to another.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// After so long without it, what stands in for it is the node's address.
+/// Time without the original address after which the fallback becomes the node's permanent address.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 
-/// Which address the node has, as one agent remembers it.
+/// In-memory state of the address selection: the node's address and any temporary fallback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home {
     patience: Duration,
@@ -24,22 +25,22 @@ pub struct Home {
     stand_in: Option<Address>,
 }
 
-/// How the address in use is.
+/// State of the address in use.
 enum Standing {
     Stands,
-    /// Gone, replaced, or cut off: it may come back.
+    /// The address is missing, superseded or disconnected, and may return.
     Away,
-    /// No address for others, whoever chose it.
+    /// The address is unsuitable for peers, regardless of how it was chosen.
     Wrong,
 }
 
 impl Home {
-    /// With the address that the node was known by before.
+    /// Creates the state from the node's previous address, if it had one.
     pub fn at(address: Option<Address>) -> Self {
         Self { patience: PATIENCE, address, missed: None, stand_in: None }
     }
 
-    /// The same for who looks once, and waits for nothing.
+    /// Creates the state for a one-shot caller, which does not wait for a missing address to return.
     pub fn seen_once(address: Option<Address>) -> Self {
         Self { patience: Duration::ZERO, ..Self::at(address) }
     }
@@ -48,11 +49,11 @@ impl Home {
         *self = Self { patience: self.patience, ..Self::at(address) };
     }
 
-    /// The address to be known by at `now`. While the machine is `starting`, and the node was not known before, a
-    /// better address may still come: then it is taken.
+    /// Returns the address that the node should advertise at `now`. While the host is `starting` and the node has no
+    /// previous address, the choice is provisional, so a better address that appears later replaces it.
     ///
     /// # Errors
-    /// There is none; what there is instead.
+    /// Fails if no address is usable. The error lists the rejected addresses.
     pub fn settle(&mut self, network: &Network, now: Instant, starting: bool) -> Result<Choice, Unfit> {
         let Some(home) = self.address else {
             let choice = best(network)?;
@@ -100,15 +101,15 @@ fn standing(network: &Network, address: Address) -> Standing {
     match judge(network, assigned) {
         Ok(rank) if !rank.worn => Standing::Stands,
         Ok(_) if assigned.deprecated && !is_replaced(network, assigned) => Standing::Stands,
-        // Unchecked it is for a second after each boot.
+        // An address is tentative for about a second after each boot.
         Err(Flaw::Unchecked | Flaw::Narrow(_)) => Standing::Stands,
         Ok(_) | Err(Flaw::Passing(_)) => Standing::Away,
         Err(Flaw::Lasting(_)) => Standing::Wrong,
     }
 }
 
-/// Does another address of the same interface and family stand in the place of the deprecated one, or is the interface
-/// cut off? Where a router was merely silent for too long, the old address serves on.
+/// Returns whether the deprecated address has been superseded by another of the same interface and family, or its
+/// interface has lost carrier. If router advertisements merely stopped for too long, the old address stays in use.
 fn is_replaced(network: &Network, old: &Assigned) -> bool {
     let is_cut_off = network.link(old.link).is_none_or(|link| !link.carrier);
     let mut others = network

@@ -1,8 +1,8 @@
-//! What the kernel says of this machine's network, asked over netlink (rtnetlink(7)). Changes nothing, needs no privilege
-//! but that of opening such a socket, and is answered at once.
+//! Queries the kernel for the host's network configuration over netlink (rtnetlink(7)). The queries are read-only,
+//! return immediately, and need only permission to open a netlink socket.
 //!
-//! Of each message the few attributes that count are read and all others passed over: so a kernel may know more of them
-//! than this module, or fewer.
+//! Only the few relevant attributes of each message are parsed and the rest are ignored, so both older and newer
+//! kernels work.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,25 +21,26 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 
 use super::{Assigned, Link, Network, Way};
 
-/// Hosts out in the world, to which nothing is ever sent: the kernel is asked how it would. They are root name servers,
-/// whose addresses nobody uses at home.
+/// Public addresses used to look up the route to the internet. No packet is ever sent to them. They belong to root name
+/// servers, so no private network uses them.
 const WORLD: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0x503, 0xba3e, 0, 0, 0, 2, 0x30)),
     IpAddr::V4(Ipv4Addr::new(198, 41, 0, 4)),
 ];
-/// The kernel answers within microseconds.
+/// Receive timeout. The kernel normally responds within microseconds.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// More than the kernel puts into one answer.
+/// Receive buffer size in bytes, larger than any single netlink response.
 const BUFFER: usize = 64 << 10;
-/// A list that changed while it was told is asked for again so often.
+/// Maximum attempts at a dump that is interrupted by concurrent changes.
 const ATTEMPTS: usize = 5;
 /// Length of `struct nlmsghdr`.
 const HEADER: usize = 16;
 
-/// What this machine has now, and from where it would send to `peers`.
+/// Returns the host's current interfaces, addresses and uplinks, and the source addresses that it would use to reach
+/// `peers`.
 ///
 /// # Errors
-/// The kernel may not be asked, or does not answer.
+/// Fails if netlink access is denied or the kernel does not respond.
 pub fn network(peers: impl IntoIterator<Item = IpAddr>) -> io::Result<Network> {
     let mut kernel = Kernel::open()?;
     let links = kernel.list(libc::RTM_GETLINK, &[0; 16])?;
@@ -54,7 +55,7 @@ pub fn network(peers: impl IntoIterator<Item = IpAddr>) -> io::Result<Network> {
     })
 }
 
-/// The addresses of this machine's interfaces, in the kernel's order.
+/// Returns the addresses of the host's interfaces, in the kernel's order.
 pub fn addresses() -> io::Result<Vec<IpAddr>> {
     let messages = Kernel::open()?.list(libc::RTM_GETADDR, &[0; 8])?;
     Ok(messages.iter().filter_map(|message| Some(assigned(message)?.address.ip())).collect())
@@ -68,25 +69,25 @@ struct Kernel {
 
 impl Kernel {
     fn open() -> io::Result<Self> {
-        // No protocol is the one of this number, NETLINK_ROUTE.
+        // Passing `None` selects protocol 0, which is `NETLINK_ROUTE`.
         let socket =
             rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(DEADLINE))?;
         Ok(Self { socket, asked: 0, buffer: vec![0; BUFFER] })
     }
 
-    /// A whole list.
+    /// Requests a dump, and retries if concurrent changes made it inconsistent.
     fn list(&mut self, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         for _ in 1..ATTEMPTS {
             if let (messages, true) = self.ask(kind, NLM_F_DUMP, request)? {
                 return Ok(messages);
             }
         }
-        // Something changes all the time: what was told last is as good as any.
+        // The configuration keeps changing, so accept the last dump even if it is inconsistent.
         Ok(self.ask(kind, NLM_F_DUMP, request)?.0)
     }
 
-    /// How a packet to `there` would leave; `None`: not at all.
+    /// Returns the route that a packet to `there` would take, or `None` if there is none.
     fn way(&mut self, there: IpAddr) -> Option<Way> {
         let (family, octets) = match there {
             IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
@@ -100,7 +101,8 @@ impl Kernel {
         way(self.ask(libc::RTM_GETROUTE, 0, &request).ok()?.0.first()?)
     }
 
-    /// The bodies of the messages that answer; `false`: they changed while they were told.
+    /// Sends a request and returns the payloads of the response messages. The flag is `false` if a concurrent change
+    /// interrupted the dump.
     fn ask(&mut self, kind: u16, flags: u16, request: &[u8]) -> io::Result<(Vec<Vec<u8>>, bool)> {
         self.asked += 1;
         let length = u32::try_from(HEADER + request.len()).map_err(io::Error::other)?;
@@ -135,13 +137,13 @@ impl Kernel {
     }
 }
 
-/// The error that the kernel answers with: its number, negated.
+/// Parses an `NLMSG_ERROR` payload, which starts with a negated errno.
 fn refusal(payload: &[u8]) -> io::Error {
     let code = payload.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
     io::Error::from_raw_os_error(code.saturating_neg())
 }
 
-/// `struct ifinfomsg`: family, type, index, flags, change.
+/// Parses a link message. Its header is `struct ifinfomsg`: family, type, index, flags, change.
 fn link(message: &[u8]) -> Option<Link> {
     let (header, attributes) = message.split_at_checked(16)?;
     let flags = number(header, 8)?;
@@ -173,7 +175,7 @@ fn kind(info: &NlaBuffer<'_>) -> Option<String> {
     parse_string(kind.value()).ok()
 }
 
-/// `struct ifaddrmsg`: family, prefix length, flags, scope, index.
+/// Parses an address message. Its header is `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 fn assigned(message: &[u8]) -> Option<Assigned> {
     let (header, attributes) = message.split_at_checked(8)?;
     let (mut flags, mut since, mut local, mut address) = (u32::from(header[2]), 0, None, None);
@@ -181,10 +183,10 @@ fn assigned(message: &[u8]) -> Option<Assigned> {
         let value = attribute.value();
         match attribute.kind_bare() {
             libc::IFA_LOCAL => local = parse_ip(value).ok(),
-            // Of a line between two the other end's.
+            // On a point-to-point link this is the remote end's address.
             libc::IFA_ADDRESS => address = parse_ip(value).ok(),
             libc::IFA_FLAGS => flags = parse_u32(value).ok()?,
-            // `struct ifa_cacheinfo`: preferred, valid, made, changed.
+            // `struct ifa_cacheinfo`: preferred lifetime, valid lifetime, creation time, update time.
             libc::IFA_CACHEINFO => since = number(value, 8)?,
             _ => {}
         }
@@ -194,7 +196,7 @@ fn assigned(message: &[u8]) -> Option<Assigned> {
         address,
         link: number(header, 4)?,
         since,
-        // Of IPv4 the same bit says that there is an older one in the same network.
+        // For IPv4 the same bit marks a secondary address in its subnet.
         temporary: address.ip().is_ipv6() && flags & libc::IFA_F_TEMPORARY != 0,
         deprecated: flags & libc::IFA_F_DEPRECATED != 0,
         tentative: flags & libc::IFA_F_TENTATIVE != 0,
@@ -202,7 +204,7 @@ fn assigned(message: &[u8]) -> Option<Assigned> {
     })
 }
 
-/// `struct rtmsg`, of which the attributes alone count.
+/// Parses a route message. The `struct rtmsg` header is skipped because only the attributes are needed.
 fn way(message: &[u8]) -> Option<Way> {
     let (mut link, mut source) = (None, None);
     for attribute in NlasIterator::new(message.get(12..)?).ok()? {
@@ -215,7 +217,7 @@ fn way(message: &[u8]) -> Option<Way> {
     Some(Way { link: link?, source: Address::try_from(source?).ok()? })
 }
 
-/// The four bytes at `at`, in this machine's order.
+/// Reads a native-endian `u32` at offset `at`.
 fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
@@ -225,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_what_this_machine_has() {
+    fn netlink_reports_the_loopback_interface_and_its_address() {
         let network = network([Ipv4Addr::LOCALHOST.into()]).unwrap();
         let lo = network.links.iter().find(|link| link.loopback).unwrap();
         assert_eq!((lo.name.as_str(), &lo.kind, lo.master, lo.peer), ("lo", &None, None, None));
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_short_or_foreign_is_passed_over() {
+    fn truncated_or_malformed_messages_are_ignored() {
         for length in 0..40 {
             let bytes = vec![0xff; length];
             assert_eq!((link(&bytes), assigned(&bytes), way(&bytes)), (None, None, None), "{length}");
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_unit_lets_the_agent_ask() {
+    fn systemd_unit_allows_netlink_sockets() {
         let unit = include_str!("../../../systemd/forest-agent.service");
         let families = unit.lines().find_map(|line| line.strip_prefix("RestrictAddressFamilies="));
         let allowed =

@@ -1,4 +1,4 @@
-//! This machine's interfaces and addresses, and which of them the node gives to its peers.
+//! Discovers the host's interfaces and addresses, and selects the address that the node advertises to its peers.
 //!
 //! ```text
 //! kernel (netlink) ──► Network ──► nature: what kind of interface is this?
@@ -6,7 +6,7 @@
 //!                                    └──► senders: from which addresses may packets to the peers come?
 //! ```
 //!
-//! [`kernel`] alone asks the system; all else is pure.
+//! Only [`kernel`] queries the system. The other modules are pure.
 
 pub mod choice;
 pub mod home;
@@ -21,15 +21,15 @@ use std::collections::BTreeSet;
 
 use forest_core::address::Address;
 
-/// What this machine has.
+/// Snapshot of the host's network configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
     pub links: Vec<Link>,
-    /// Their addresses, in the kernel's order.
+    /// Addresses of all interfaces, in the kernel's order.
     pub addresses: Vec<Assigned>,
-    /// How packets go out into the world: by IPv6, by IPv4, or not at all.
+    /// Routes to the internet: at most one for IPv6 and one for IPv4.
     pub uplinks: Vec<Way>,
-    /// From which addresses packets to the peers would go now.
+    /// Source addresses that the kernel would currently use to reach the peers.
     pub towards_peers: BTreeSet<Address>,
 }
 
@@ -37,48 +37,48 @@ pub struct Network {
 pub struct Link {
     pub index: u32,
     pub name: String,
-    /// `bridge`, `veth`, `wireguard` and so on; `None`: hardware, or what the machine takes for it.
+    /// Interface kind, such as `bridge`, `veth` or `wireguard`. `None` means physical or emulated hardware.
     pub kind: Option<String>,
-    /// Is it `lo`, or another of this kind?
+    /// Whether this is a loopback interface such as `lo`.
     pub loopback: bool,
-    /// Was it switched on?
+    /// Whether the interface is administratively up.
     pub up: bool,
-    /// Is something at the other end of the cable?
+    /// Whether the interface has carrier.
     pub carrier: bool,
-    /// The bridge or bond that it is a port of.
+    /// Index of the bridge or bond that this interface is a port of.
     pub master: Option<u32>,
-    /// The interface that it is the other end of, or was made on, where that one is on this machine too.
+    /// Index of the peer or parent interface, if that is in the same network namespace.
     pub peer: Option<u32>,
 }
 
-/// An address of an interface.
+/// An address assigned to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Assigned {
     pub address: Address,
     pub link: u32,
-    /// When it was made, by a clock of the kernel's.
+    /// Creation time, on a kernel clock.
     pub since: u32,
-    /// Made for a day, so that nobody is known by it (RFC 8981).
+    /// Whether this is a short-lived IPv6 privacy address (RFC 8981).
     pub temporary: bool,
-    /// No new connection should begin from it.
+    /// Whether the address is deprecated, so that new connections should not use it.
     pub deprecated: bool,
-    /// The kernel is still asking whether another machine has it.
+    /// Whether duplicate address detection is still running.
     pub tentative: bool,
-    /// Another machine has it.
+    /// Whether duplicate address detection found another host with this address.
     pub duplicate: bool,
 }
 
-/// How packets to somewhere leave this machine.
+/// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Way {
-    /// By the interface of this number.
+    /// Index of the outgoing interface.
     pub link: u32,
-    /// From this address.
+    /// Source address of outgoing packets.
     pub source: Address,
 }
 
 impl Network {
-    /// Does one of its interfaces have this address?
+    /// Returns whether the address is assigned to one of the host's interfaces.
     pub fn has(&self, address: Address) -> bool {
         self.assigned(address).is_some()
     }

@@ -1,18 +1,20 @@
-//! What kind of interface an address is on, by what the kernel says of it: names tell nothing.
+//! Classifies interfaces by the attributes that the kernel reports. Interface names are ignored because they are
+//! arbitrary.
 
 use super::choice::Flaw;
 use super::{Assigned, Link, Network};
 
-/// Where an address is; the best first.
+/// Class of the interface that an address is on, ordered best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
-    /// On the interface by which packets of its family go out into the world.
+    /// The interface of the default route for the address's family.
     Uplink,
-    /// On another interface with a network behind it.
+    /// Another interface that is attached to a network.
     Network,
-    /// On one end of a pair whose other end is elsewhere: in a container the way out, on a host the way into one.
+    /// One end of a virtual pair whose other end is in another namespace. In a container it leads out, and on a host it
+    /// leads into a container.
     Pair,
-    /// On a tunnel, by which packets go out into the world.
+    /// A tunnel that carries the default route.
     Tunnel,
 }
 
@@ -27,17 +29,17 @@ impl Place {
     }
 }
 
-/// What an interface is in itself.
+/// Type of an interface, regardless of routing.
 enum Nature {
-    /// Hardware, or made on it.
+    /// Hardware, or a virtual interface on top of hardware.
     Real,
     Pair,
     Tunnel,
-    /// For this host alone, and what to call it.
+    /// Internal to this host. Holds a description for messages.
     Inner(&'static str),
 }
 
-/// Where the address is; `Err` says why others cannot reach it there.
+/// Classifies the interface of an address. An error gives the reason why peers cannot reach the address there.
 pub(super) fn place(network: &Network, assigned: &Assigned, link: &Link) -> Result<Place, Flaw> {
     let own_family = |way: &&super::Way| way.source.ip().is_ipv6() == assigned.address.ip().is_ipv6();
     let mut ways = network.uplinks.iter().filter(|way| way.link == link.index);
@@ -48,10 +50,11 @@ pub(super) fn place(network: &Network, assigned: &Assigned, link: &Link) -> Resu
         Nature::Tunnel => Err(Flaw::Narrow("a tunnel or an overlay")),
         _ if is_uplink => Ok(Place::Uplink),
         Nature::Real => Ok(Place::Network),
-        // A bridge of another kind, or one without ports: packets go out by it all the same.
+        // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
+        // route.
         Nature::Inner(_) if is_way_out => Ok(Place::Network),
         Nature::Pair => Ok(Place::Pair),
-        // An address on `lo` that packets go out from, by interfaces that have none of their own.
+        // An address on `lo` can be the source address for unnumbered interfaces.
         Nature::Inner(_) if network.uplinks.iter().any(|way| way.source == assigned.address) => {
             Ok(Place::Uplink)
         }
@@ -76,7 +79,7 @@ fn nature(network: &Network, link: &Link) -> Nature {
     }
 }
 
-/// Is it hardware, or made on it?
+/// Returns whether the interface is hardware or a virtual interface on top of hardware.
 fn is_real(link: &Link) -> bool {
     const KINDS: [&str; 10] =
         ["vlan", "bond", "team", "macvlan", "macvtap", "ipvlan", "ipvtap", "ipoib", "ppp", "wwan"];

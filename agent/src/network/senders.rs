@@ -1,5 +1,5 @@
-//! From which addresses this node's packets may come to its peers, whose firewalls let in nobody else: temporary and
-//! floating ones too, for it is the kernel that chooses.
+//! Lists the source addresses that this node's packets may have, because the peers' firewalls admit no others. The list
+//! includes temporary and floating addresses because the kernel chooses the source address.
 
 use std::cmp::Reverse;
 
@@ -8,10 +8,11 @@ use forest_core::address::{Address, Class};
 use super::nature::place;
 use super::{Assigned, Network};
 
-/// Every address that a node at `own` may send from, those first that matter most; `own` may be among them.
+/// Returns every source address that a node with address `own` may use, most important first. The result may include
+/// `own`.
 pub fn senders(network: &Network, own: Address) -> Vec<Address> {
     if own.class() >= Class::LinkLocal {
-        // Its peers are on this machine, or on one link with it.
+        // The peers are on this host or on the same link.
         return Vec::new();
     }
     let may_send = |assigned: &&Assigned| {
@@ -20,7 +21,7 @@ pub fn senders(network: &Network, own: Address) -> Vec<Address> {
         goes_out && !assigned.duplicate && assigned.address.class() < Class::LinkLocal
     };
     let mut others: Vec<_> = network.addresses.iter().filter(may_send).collect();
-    // Connections that stand outlive their address's best days.
+    // Deprecated addresses sort last but stay, because established connections keep using them.
     others.sort_by_key(|assigned| (assigned.deprecated, Reverse(assigned.since)));
     let others = others.into_iter().map(|assigned| assigned.address);
     network.towards_peers.iter().copied().chain(others).collect()

@@ -10,8 +10,8 @@ use super::home::Home;
 use super::senders::senders;
 use super::*;
 
-/// A machine, a line for each interface: its name, what is particular to it, its addresses. `!` marks what the kernel
-/// says of an address.
+/// Builds a network from one line per interface: its name, its properties and its addresses. A `!` adds a kernel flag
+/// to an address.
 fn machine(lines: &[&str]) -> Network {
     let mut network = Network::default();
     let names: Vec<_> = lines.iter().map(|line| line.split(' ').next().unwrap()).collect();
@@ -60,7 +60,7 @@ fn taken(lines: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn machines_as_there_are() {
+fn best_address_is_selected_on_typical_hosts() {
     let lo = "lo lo 127.0.0.1 ::1";
     for (what, due, lines) in [
         (
@@ -132,7 +132,7 @@ fn machines_as_there_are() {
 }
 
 #[test]
-fn where_there_is_none_all_are_named() {
+fn error_lists_every_rejected_address_when_none_is_usable() {
     let network =
         machine(&["lo lo 127.0.0.1", "docker0 bridge 172.17.0.1", "eth0 fe80::1 2001:db8::1!tentative"]);
     let unfit = best(&network).unwrap_err().to_string();
@@ -145,7 +145,7 @@ fn where_there_is_none_all_are_named() {
 }
 
 #[test]
-fn it_says_why_it_is_this_one() {
+fn choice_explains_the_selected_and_rejected_addresses() {
     let lines = ["eth0 uplink=192.0.2.1 192.0.2.1 192.0.2.9!deprecated", "br0 bridge fd00::1"];
     assert_eq!(
         best(&machine(&lines)).unwrap().why,
@@ -156,7 +156,7 @@ fn it_says_why_it_is_this_one() {
 
 const MAIN: &str = "eth0 uplink=192.0.2.1 192.0.2.1";
 
-/// Where a node is that was at 192.0.2.1, so many seconds after each other on such machines.
+/// Returns the node's address after each step. A step is a time in seconds and the host's interfaces at that time.
 fn moves(home: &mut Home, steps: &[(u64, &[&str])]) -> Vec<String> {
     let begun = Instant::now();
     let at = |(seconds, lines): &(u64, &[&str])| {
@@ -176,7 +176,7 @@ fn better_addresses_that_come_later_do_not_move_the_node() {
 }
 
 #[test]
-fn an_address_that_goes_away_is_waited_for_and_comes_home() {
+fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
     let private = "eth1 10.0.0.7";
     let later = ["eth0", private, "eth2 10.0.0.5"];
     let mut home = Home::at("192.0.2.1".parse().ok());
@@ -198,14 +198,14 @@ fn an_address_that_goes_away_is_waited_for_and_comes_home() {
 }
 
 #[test]
-fn a_forest_on_a_tunnel_stays_there() {
+fn tunnel_address_in_use_is_kept() {
     let mut home = Home::at("fd7a:115c::1".parse().ok());
     let tunnel = "tailscale0 tun fd7a:115c::1";
     assert_eq!(moves(&mut home, &[(0, &[MAIN, tunnel]), (99, &[MAIN, tunnel])]), ["fd7a:115c::1"; 2]);
 }
 
 #[test]
-fn a_deprecated_address_serves_until_another_replaces_it() {
+fn deprecated_address_is_kept_until_another_supersedes_it() {
     let mut home = Home::at("2001:db8::1".parse().ok());
     let old = "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated";
     let new = "eth0 uplink=2001:db8:1::1 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated 2001:db8:1::1";
@@ -214,7 +214,7 @@ fn a_deprecated_address_serves_until_another_replaces_it() {
 }
 
 #[test]
-fn what_was_never_right_is_left_at_once() {
+fn unsuitable_previous_address_is_replaced_immediately() {
     for wrong in
         ["incusbr0 bridge 10.5.5.1", "eth1 2001:db8::5!temporary", "eth1 fec0::15", "lo lo 127.0.0.1"]
     {
@@ -225,7 +225,7 @@ fn what_was_never_right_is_left_at_once() {
 }
 
 #[test]
-fn who_looks_once_does_not_wait_and_a_machine_that_starts_may_find_better() {
+fn one_shot_selection_does_not_wait_and_selection_during_boot_is_provisional() {
     let mut once = Home::seen_once("192.0.2.1".parse().ok());
     assert_eq!(moves(&mut once, &[(0, &["eth1 10.0.0.7"])]), ["10.0.0.7"]);
     let mut home = Home::at(None);
@@ -239,7 +239,7 @@ fn who_looks_once_does_not_wait_and_a_machine_that_starts_may_find_better() {
 }
 
 #[test]
-fn it_sends_from_all_that_lead_out_and_from_what_the_kernel_takes() {
+fn source_addresses_include_all_outward_addresses_and_the_kernels_choice() {
     let mut network = machine(&[
         "lo lo 127.0.0.1",
         "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1 2001:db8::2!temporary 2001:db8::3!temporary!deprecated fe80::1",
@@ -294,7 +294,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn what_is_taken_is_there_and_sound_whatever_the_order(network in any_network(), turn in 0usize..8) {
+    fn selected_address_is_usable_and_independent_of_listing_order(network in any_network(), turn in 0usize..8) {
         let taken = best(&network).ok().map(|choice| choice.address);
         let mut turned = network.clone();
         let by = turn.min(turned.addresses.len());
@@ -309,7 +309,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_comes_an_address_in_use_that_stands_is_kept(
+    fn valid_address_in_use_is_kept_when_addresses_are_added(
         network in any_network(), more in prop::collection::vec(assigned(), 0..5), passed in 0u64..9000,
     ) {
         let mut home = Home::at(None);
@@ -329,7 +329,7 @@ proptest! {
     }
 
     #[test]
-    fn nobody_sends_from_what_is_of_one_link(network in any_network(), own in assigned()) {
+    fn source_addresses_are_assigned_and_never_link_local(network in any_network(), own in assigned()) {
         for address in senders(&network, own.address) {
             prop_assert!(address.class() < Class::LinkLocal && network.has(address));
             prop_assert!(!matches!(address.ip(), IpAddr::V4(ip) if ip.is_unspecified()));

@@ -1,14 +1,17 @@
-//! Who of the forest's nodes may run NimsForest: a claim in a stream that the agents share.
+//! The leader lease, which determines the node that may run NimsForest. It is stored in a stream that the agents share.
 //!
 //! ```text
 //!   the holder    renews every 2 s ── no answer for 15 s ──► ends its NimsForest
 //!   the others    watch the message ── the same for 20 s ──► one of them takes the claim, the next term
 //! ```
 //!
-//! Each change names the message that it follows, so that of several who take it one gets it. Nobody's time of day
-//! counts: the holder counts from before it sent its last renewal that was confirmed, the others from when they first
-//! saw it, each by its own clock since boot. So its NimsForest has ended five seconds before another's may begin. NimsForest
-//! itself knows of no claim: that is what the five seconds are for. [`Tenure`] is pure; [`ledger`] asks the servers.
+//! Every write states the sequence number that it expects to follow, so only one of several competing nodes succeeds.
+//! Wall clocks are not used. The holder counts from just before it sent its last acknowledged renewal, and the others
+//! count from when they first saw that renewal, each with its own boot-time clock. The holder therefore stops
+//! NimsForest five seconds before another node may start it. That margin is needed because NimsForest itself is unaware
+//! of the lease.
+//!
+//! [`Tenure`] does no I/O. [`ledger`] reads and writes the stream.
 
 use std::time::Duration;
 
@@ -16,114 +19,118 @@ use serde::{Deserialize, Serialize};
 
 pub mod ledger;
 
-/// Others wait for so long before they take what is not renewed.
+/// Lease duration: the time without a renewal after which another node may acquire the lease.
 pub const TERM: Duration = Duration::from_secs(20);
-/// Before its end the holder has ended its NimsForest.
+/// Safety margin: the holder stops NimsForest this long before the lease expires.
 pub const MARGIN: Duration = Duration::from_secs(5);
-/// How often it is renewed.
+/// Interval between renewals.
 pub const RENEWAL: Duration = Duration::from_secs(2);
-/// What was read so long ago says nothing any more.
+/// Age after which a lease that was read counts as unknown.
 const STALE: Duration = Duration::from_secs(6);
 
-/// The claim as it is written.
+/// The leader lease as it is stored in the stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Claim {
-    /// The node that may run NimsForest; empty: given up.
+    /// The node that may run NimsForest. It is empty if the lease was released.
     pub holder: String,
-    /// Grows whenever somebody takes the claim.
+    /// Incremented each time the lease is acquired.
     pub term: u64,
-    /// Who had it before, if another: what is left of connections to that node is cut.
+    /// The previous holder, if it was another node. Leftover connections to it are closed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub before: String,
-    /// Who is to take what was given up.
+    /// The successor that should acquire a released lease.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub heir: String,
-    /// Nobody takes it over while the holder is a node of the forest, however long it is silent: with fewer than three
-    /// nodes none could tell a dead holder from one that is cut off.
+    /// Disables failover: the lease does not expire while the holder is a node of the forest. It is set with fewer than
+    /// three nodes, because they cannot distinguish a dead holder from a network partition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub alone: bool,
-    /// The node that the others are to let lead the group of all servers, once: a new leader writes down what was decided.
+    /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub lead: String,
 }
 
-/// A claim that was read, with the number of its message.
+/// A lease that was read, with its stream sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// What it says.
+    /// The lease.
     pub claim: Claim,
-    /// Grows with each change.
+    /// Stream sequence number, which increases with every write.
     pub sequence: u64,
 }
 
-/// How the claim stands for this node.
+/// State of the lease from this node's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// Its leader has not answered lately.
+    /// The lease is unknown, because it has not been read recently.
     Unread,
-    /// This node may run NimsForest.
+    /// This node holds the lease and may run NimsForest.
     Mine,
-    /// It was this node's, and is not certain to be: its NimsForest ends now.
+    /// This node held the lease but failed to renew it in time. It must stop NimsForest now.
     Lapsed,
-    /// This node may take it.
+    /// This node may acquire the lease.
     Free,
-    /// It is this node's.
+    /// The named node holds the lease or is its designated successor.
     Others(String),
-    /// It is this node's, which was silent for long, and whose it stays as long as it is part of the forest.
+    /// The named node has stopped renewing the lease, but keeps it while it is part of the forest because failover is
+    /// disabled.
     Silent(String),
 }
 
-/// One life's dealings with the claim. Every `now` is the time since boot, as that of [`forest_core::registry::SystemClock`].
+/// Tracks the lease during one run of the agent. Every `now` is the time since boot, as from
+/// [`forest_core::registry::SystemClock`].
 #[derive(Debug, Clone)]
 pub struct Tenure {
     me: String,
     hold: Option<Hold>,
-    /// The last one read, since when it has been the same, and when it was read last.
+    /// The last value read, the time at which that value was first seen, and the time of the last read.
     read: Option<(Option<Found>, Duration, Duration)>,
 }
 
-/// The claim while it is this node's.
+/// This node's record of a lease that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Its term.
+    /// Term of the lease.
     pub term: u64,
-    /// The message that the next renewal follows.
+    /// Sequence number that the next renewal expects to follow.
     pub sequence: u64,
-    /// When the last renewal that was confirmed was sent.
+    /// Time since boot at which the last acknowledged renewal was sent.
     pub sent: Duration,
     /// See [`Claim::alone`].
     pub alone: bool,
-    /// The last renewal was refused: somebody else has written.
+    /// Whether the last write was rejected because of a sequence mismatch.
     #[serde(skip)]
     refused: bool,
 }
 
 impl Tenure {
-    /// That of node `me`; `hold`: as an earlier life of this agent has kept it, since the same boot.
+    /// Creates a tracker for the node `me`. `hold` is the record that a previous run of the agent persisted during the
+    /// same boot.
     #[must_use]
     pub fn new(me: &str, hold: Option<Hold>) -> Self {
         Self { me: me.to_owned(), hold, read: None }
     }
 
-    /// What a later life is to know.
+    /// Returns the record to persist for the next run of the agent, if this node has one.
     #[must_use]
     pub fn hold(&self) -> Option<&Hold> {
         self.hold.as_ref()
     }
 
-    /// The last claim that was read.
+    /// Returns the last lease that was read.
     #[must_use]
     pub fn last(&self) -> Option<&Found> {
         self.read.as_ref()?.0.as_ref()
     }
 
-    /// Takes in what was read at `now`; `None`: nobody ever claimed. A server that does not know yet that it leads no
-    /// more may tell what was before.
+    /// Records the lease that was read at `now`, or `None` if none has been written. The value may be stale, because a
+    /// deposed stream leader can still respond.
     pub fn saw(&mut self, found: Option<Found>, now: Duration) {
         if let Some(hold) = &mut self.hold {
             match &found {
-                // A renewal that was not confirmed was written all the same. When it was sent does not count.
+                // An unacknowledged renewal was written after all. Adopt its sequence number, but do not extend the
+                // lease.
                 Some(Found { claim, sequence })
                     if claim.holder == self.me
                         && claim.term == hold.term
@@ -132,7 +139,7 @@ impl Tenure {
                     (hold.sequence, hold.refused) = (*sequence, false);
                 }
                 Some(Found { sequence, .. }) if hold.refused || *sequence > hold.sequence => self.hold = None,
-                // The stream is another: its only copy was lost.
+                // The stream was recreated after its only replica was lost.
                 None if hold.refused => (hold.sequence, hold.refused) = (0, false),
                 _ => {}
             }
@@ -144,7 +151,7 @@ impl Tenure {
         self.read = Some((found, since, now));
     }
 
-    /// How it stands at `now`; `runs`: does NimsForest run here?
+    /// Returns the state of the lease at `now`. `runs` is whether NimsForest is running on this node.
     #[must_use]
     pub fn standing(&self, now: Duration, runs: bool) -> Standing {
         match &self.hold {
@@ -165,7 +172,8 @@ impl Tenure {
         }
     }
 
-    /// What to write to take the claim, and which message that follows. Then: [`Tenure::wrote`].
+    /// Returns the lease to write in order to acquire it, and the expected last sequence number. Pass the result of the
+    /// write to [`Tenure::wrote`].
     #[must_use]
     pub fn take(&self, alone: bool) -> (Claim, u64) {
         let before = self.last().map(|found| &found.claim);
@@ -176,13 +184,15 @@ impl Tenure {
         (claim, self.last().map_or(0, |found| found.sequence))
     }
 
-    /// What to write to renew the claim at `now`; `alone`: see [`Claim`].
+    /// Returns the renewal to write at `now` and the expected last sequence number, or `None` if this node does not
+    /// hold the lease. For `alone`, see [`Claim`].
     #[must_use]
     pub fn renew(&mut self, alone: bool, now: Duration) -> Option<(Claim, u64)> {
         let kept = self.last().map(|found| (found.claim.term, found.claim.before.clone()));
         let hold = self.hold.as_mut()?;
         if hold.alone && !alone {
-            // Others may count as soon as it is written, and nobody may ever hear that it was.
+            // Start the expiry timer now. Others may start theirs as soon as the write lands, even if its
+            // acknowledgement is lost.
             (hold.alone, hold.sent) = (false, now);
         }
         let before =
@@ -191,7 +201,8 @@ impl Tenure {
         Some((claim, hold.sequence))
     }
 
-    /// What to write to give the claim up; `heir`: who is to take it. Its NimsForest has ended before.
+    /// Returns the lease to write in order to release it to the given successor, and the expected last sequence number.
+    /// NimsForest must already have stopped.
     #[must_use]
     pub fn give_up(&self, heir: &str) -> Option<(Claim, u64)> {
         let hold = self.hold.as_ref()?;
@@ -199,8 +210,9 @@ impl Tenure {
         Some((Claim { term, before, heir, ..Claim::default() }, hold.sequence))
     }
 
-    /// Takes in what came of writing `claim`, which was sent at `sent`: its number, or `None`, refused because another was
-    /// written before. What was not answered is not told; the next read shows it.
+    /// Records the result of writing `claim`, which was sent at `sent`. `sequence` is its sequence number, or `None` if
+    /// it was rejected because another write came first. Do not call this after a timeout. The next read shows the
+    /// outcome.
     pub fn wrote(&mut self, claim: &Claim, sequence: Option<u64>, sent: Duration) {
         match sequence {
             Some(_) if claim.holder != self.me => self.hold = None,
@@ -221,13 +233,14 @@ impl Tenure {
 }
 
 impl Hold {
-    /// May NimsForest run at `now`?
+    /// Returns whether NimsForest may run at `now`.
     #[must_use]
     pub fn lasts(&self, now: Duration) -> bool {
         self.alone || now < self.ends()
     }
 
-    /// When NimsForest has to end, unless the claim is renewed before, or nobody takes it over.
+    /// Returns the time since boot at which NimsForest must stop, unless the lease is renewed first or failover is
+    /// disabled.
     #[must_use]
     pub fn ends(&self) -> Duration {
         self.sent + (TERM - MARGIN)

@@ -1,11 +1,12 @@
-//! Which nodes are to lead the group of all servers once, so that they write down what was decided: those that had the only
-//! copy of a stream which has more now. Why that matters tells [`machine`](super::machine). Pure.
+//! Tracks the nodes that must become meta leader once, so that they snapshot the meta group's state. These are nodes
+//! that held the only replica of a stream that has since been scaled up. [`machine`](super::machine) explains why this
+//! matters. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::jetstream::sys::Group;
 
-/// The nodes, each with: has another led the group since?
+/// The pending nodes, each with whether another node has been meta leader since it was added.
 #[derive(Debug, Clone, Default)]
 pub struct Due {
     nodes: BTreeMap<String, bool>,
@@ -13,13 +14,14 @@ pub struct Due {
 }
 
 impl Due {
-    /// A stream that `node` had alone gets more copies.
+    /// Adds `node`, which holds the only replica of a stream that is being scaled up.
     pub fn add(&mut self, node: String) {
         self.nodes.insert(node, false);
         self.next = None;
     }
 
-    /// Takes in how the group stands. Who comes to lead has written it down; one that has led all the while has not.
+    /// Updates the pending nodes from the meta group. A node is done when it becomes leader, but not if it has been
+    /// leader all along. Nodes that have left the forest are dropped.
     pub fn saw(&mut self, group: &Group, nodes: &BTreeSet<String>) {
         self.nodes.retain(|node, was_away| {
             let leads = *node == group.leader;
@@ -31,12 +33,12 @@ impl Due {
         self.next = due.next().map(|(node, _)| node.clone());
     }
 
-    /// Who is next.
+    /// Returns the node that should become meta leader next.
     pub fn next(&self) -> Option<&str> {
         self.next.as_deref()
     }
 
-    /// Is there any?
+    /// Returns whether no node is pending.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
@@ -48,7 +50,7 @@ mod tests {
     use crate::jetstream::sys::Member;
 
     #[test]
-    fn a_node_is_due_until_it_has_come_to_lead() {
+    fn node_is_pending_until_it_newly_becomes_meta_leader() {
         let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
         let mut due = Due::default();
         let next = |due: &mut Due, leader: &str, away: &str| {

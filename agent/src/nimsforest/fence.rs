@@ -1,4 +1,5 @@
-//! Ends a NimsForest whose claim was not renewed in time, whatever the [`super::keeper`] is busy with.
+//! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::keeper`] is waiting on a
+//! request.
 
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use tokio::time::sleep;
 use crate::child::Want;
 use crate::node::{ChildName, Seen, Wants};
 
-/// Far shorter than the claim's margin. The time since boot is looked at again and again, for no timer runs while the
-/// machine is frozen.
+/// Poll interval, far shorter than the lease's safety margin. The boot-time clock is polled because timers do not
+/// advance while the host is suspended.
 const PAUSE: Duration = Duration::from_millis(250);
-/// From TERM to KILL: shorter than the claim's margin.
+/// Delay between SIGTERM and SIGKILL, shorter than the lease's safety margin.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
 
-/// Goes on for ever; `lapses`: when NimsForest has to end, by the time since boot, if it has to.
+/// Runs the fence indefinitely. `lapses` carries the time since boot at which NimsForest must stop, if there is one.
 pub(super) async fn stand(
     lapses: watch::Receiver<Option<Duration>>,
     seen: watch::Receiver<Seen>,
@@ -35,22 +36,23 @@ pub(super) async fn stand(
     }
 }
 
-/// The process that is NimsForest.
+/// Returns the engine's pid if that process is NimsForest.
 pub(super) fn nimsforest(seen: &Seen) -> Option<u32> {
     seen.lives.pid().filter(|pid| seen.engine.pid == Some(*pid))
 }
 
-/// The nats-server takes its place; one that goes on for longer than `grace` is killed.
+/// Asks the supervisor to replace the process `pid` with the standby server, and kills it if it still runs after
+/// `grace`.
 pub(super) fn end(wants: &Wants, pid: u32, grace: Duration) {
-    // Held from before its end: its number may be another's by the time of the KILL.
+    // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let process = process.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-    // Nobody listens only while the agent ends.
+    // Sending fails only while the agent shuts down.
     let _ = wants.send((ChildName::Engine, Want::Replace { pid }));
     tokio::spawn(async move {
         sleep(grace).await;
         if let Some(process) = process {
-            // One that is gone is no failure.
+            // An error means that the process has already exited.
             let _ = pidfd_send_signal(&process, Signal::KILL);
         }
     });

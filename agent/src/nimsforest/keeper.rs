@@ -1,6 +1,6 @@
-//! The task that keeps the claim, on each node of a forest that has or had three of them, and carries out what
-//! [`machine`](super::machine) says, until NimsForest can take the nats-server's place. That swap itself is the
-//! engine's step's, which reads the [`Ruling`].
+//! The failover controller: maintains the leader lease on each node of a forest that has or had three nodes, and
+//! performs the actions that [`machine`](super::machine) chooses until NimsForest can replace the standby server. The
+//! engine step makes that swap, based on the [`Ruling`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -28,57 +28,59 @@ use crate::node::{Ruling, Seen, Told, View, Wants};
 use crate::settings::{EngineKind, Settings};
 
 const PAUSE: Duration = Duration::from_millis(500);
-/// The same while a start is made ready here: the next thing may be due at once.
+/// Poll interval while this node prepares a start, when the next action may be due immediately.
 const SOON: Duration = Duration::from_millis(100);
 const CONNECT: Duration = Duration::from_secs(1);
-/// What takes longer goes on at the next turn: renewals must not wait for it.
+/// Timeout of an action. A slower one continues in the next iteration, so that it does not delay renewals.
 const ACT: Duration = Duration::from_secs(3);
-/// A server that has only been started again is back sooner.
+/// Time after which a server that is not current is presumed down. A restart takes less.
 const AWAY: Duration = Duration::from_secs(5);
-/// One that is handed over reads nothing new for so long before it ends, and deals with what it has taken.
+/// Time between deleting NimsForest's consumers and a planned stop, in which it finishes the messages that it has
+/// received.
 const DRAIN: Duration = Duration::from_secs(1);
-/// So long the server of a NimsForest that comes back here may take to close its store.
+/// Time that NimsForest gets to close its store if it will restart on this node.
 const CLOSES: Duration = Duration::from_secs(10);
-/// So long another server may take to lead the group in place of one that is to end.
+/// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEAD: Duration = Duration::from_secs(10);
-/// Who waits for a wish to come true repeats it; one that is so old was left by somebody who was killed.
+/// Age at which a promote request expires. A waiting command repeats its request, so an older one was left by a killed
+/// command.
 const WISH: Duration = Duration::from_secs(20);
-/// The hold, for a later life of this agent since the same boot.
+/// File in `runtime_dir` that persists the held lease for a later run of the agent during the same boot.
 const FILE_NAME: &str = "claim.json";
 
 struct Keeper {
     settings: Arc<Settings>,
     wants: Wants,
     rulings: watch::Sender<Told>,
-    /// When NimsForest has to end here, for the fence.
+    /// Sends the fence the time at which NimsForest must stop.
     lapses: watch::Sender<Option<Duration>>,
     tenure: Tenure,
     api: Link,
     sys: Link,
     renewed: Duration,
-    /// Nodes that are away, since when, and whether routes to them were cut here.
+    /// Nodes that are down, each with the time since when and whether the local routes to it have been closed.
     away: BTreeMap<String, (Duration, bool)>,
-    /// The number of the last wish that was read, and since when.
+    /// Sequence number of the last promote request, and the time at which it was first seen.
     wished: Option<(u64, Duration)>,
-    /// Who is to lead the group once: see [`Claim::lead`].
+    /// Nodes that must become meta leader once. See [`Claim::lead`].
     due: Due,
-    /// Every stream had its copies at the last look.
+    /// Whether every stream had three or more replicas at the last check.
     is_whole: bool,
     monitor: Option<Monitor>,
-    /// Since when NimsForest is to end here, and its server leads the group.
+    /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     lingers: Option<Duration>,
     said: Option<Next>,
 }
 
-/// The forest's nodes, as one turn sees them.
+/// The forest's membership, as seen in one iteration.
 struct Nodes {
-    /// Without one that leaves.
+    /// All nodes except one that is leaving.
     stay: BTreeSet<String>,
     /// See [`Inputs::leaver`].
     leaver: Option<String>,
-    /// Nobody takes the claim over from this node: those who stay are too few, and it is one of them.
+    /// Whether failover from this node is disabled, because it is one of fewer than three remaining nodes.
     alone: bool,
-    /// Without claims the founder runs it.
+    /// Whether the founder runs NimsForest as long as no lease exists.
     by_founder: bool,
 }
 
@@ -99,7 +101,8 @@ impl Nodes {
     }
 }
 
-/// Goes on for as long as the agent does. Only nodes of NimsForest have anything to keep.
+/// Runs the controller and the fence for the lifetime of the agent. Returns immediately unless the engine is
+/// NimsForest.
 pub async fn run(
     settings: Arc<Settings>,
     seen: watch::Receiver<Seen>,
@@ -141,7 +144,7 @@ pub async fn run(
             let known = seen.borrow().clone();
             tokio::select! {
                 () = keeper.turn(&known, &seen) => {}
-                // Who has ended answers nothing more, and each question would wait in vain.
+                // Abandon the iteration if the engine exits, because each remaining request would time out.
                 () = is_another(seen.clone(), known.engine.pid) => {}
             }
             let prepares = keeper.rulings.borrow().ruling == Ruling::Prepares;
@@ -151,10 +154,10 @@ pub async fn run(
     tokio::join!(fence, turns);
 }
 
-/// Waits until the engine is not this process any more.
+/// Waits until the engine's pid differs from `pid`.
 async fn is_another(mut seen: watch::Receiver<Seen>, pid: Option<u32>) {
     if seen.wait_for(|seen| seen.engine.pid != pid).await.is_err() {
-        // The agent ends.
+        // The agent is shutting down.
         std::future::pending::<()>().await;
     }
 }
@@ -208,7 +211,7 @@ impl Keeper {
         };
         let is_whole = |contents: &Contents| contents.streams.iter().all(|stream| stream.replicas >= ENOUGH);
         self.is_whole = contents.as_ref().is_some_and(is_whole);
-        // The first claim is the founder's, whose NimsForest may run already.
+        // The first lease goes to the founder, which may already be running NimsForest.
         let unclaimed = self.tenure.last().is_none() && self.tenure.hold().is_none();
         let first = unclaimed.then(|| record.founder.clone());
         let wish = match first {
@@ -216,17 +219,17 @@ impl Keeper {
             None => self.wish(&ledger, holds).await,
         };
         if wish.as_deref() == Some(&me) && holds && runs && self.tenure.last().is_some() {
-            // It has come true.
+            // The promote request is fulfilled, so withdraw it.
             let _ = ledger.wish_for("").await;
         }
         self.cut_from_the_dead(seen).await;
         match &contents {
             Some(contents) => self.tell_single(&nodes.stay, contents),
-            // Who has the claim says it.
+            // Only the lease holder reports under-replicated streams.
             None if !holds => self.tell_single(&nodes.stay, &Contents::default()),
             None => {}
         }
-        // Answers may have taken their time.
+        // Refresh the observed state, because the requests above may have been slow.
         let mut seen = latest.borrow().clone();
         self.see_who_leads(&mut seen).await;
         let seen = &seen;
@@ -239,7 +242,7 @@ impl Keeper {
         self.keep();
     }
 
-    /// The node that a person wants to run it, who still waits for that. An old wish is taken back by who has the claim.
+    /// Returns the node named in an unexpired promote request. The lease holder withdraws an expired request.
     async fn wish(&mut self, ledger: &Ledger, holds: bool) -> Option<String> {
         let (node, sequence) = ledger.wish().await.ok().flatten()?;
         let now = SystemClock.boottime();
@@ -251,13 +254,14 @@ impl Keeper {
         }
         if holds {
             tracing::info!(node, "nobody waits any more for NimsForest to come there");
-            // What is not answered is tried again at the next turn.
+            // A failed request is retried in the next iteration.
             let _ = ledger.wish_for("").await;
         }
         None
     }
 
-    /// Who leads the group at this moment, where something is due for that: what was seen may be a poll interval old.
+    /// Refreshes the meta leader in `seen` if the next decision depends on it. The observed value may be a poll
+    /// interval old.
     async fn see_who_leads(&self, seen: &mut Seen) {
         let (Some(group), Some(monitor)) = (&seen.view.group, &self.monitor) else { return };
         let claim = self.tenure.last().map(|found| &found.claim);
@@ -271,7 +275,8 @@ impl Keeper {
         }
     }
 
-    /// Decides, and tells the engine's step.
+    /// Decides the next action and publishes the desired role for the engine step. Also stops NimsForest if it has lost
+    /// the lease.
     fn rule(&mut self, seen: &Seen, nodes: &Nodes, contents: Option<&Contents>, wish: Option<&str>) {
         let program = program(&self.settings, seen);
         let runs = program == Program::Nimsforest;
@@ -281,7 +286,7 @@ impl Keeper {
         }
         let claim = self.tenure.last().map(|found| &found.claim);
         if standing == Standing::Unread && claim.is_none() && self.tenure.hold().is_none() {
-            // Nobody knows yet whether there are claims.
+            // It is not known yet whether a lease exists.
             self.said = None;
             if program != Program::Nimsforest {
                 self.tell(Ruling::StandsBy);
@@ -304,10 +309,10 @@ impl Keeper {
         });
         self.lingers = match next {
             Next::Wait(Wait::Lead) => self.lingers.or(Some(SystemClock.boottime())),
-            // A look that was not answered says nothing.
+            // Keep the timer if the streams could not be read, because the decision is then inconclusive.
             _ => self.lingers.filter(|_| contents.is_none() || matches!(next, Next::End(_))),
         };
-        // By what an earlier life has kept of the registry no stream loses a copy.
+        // Never remove replicas based on a registry that a previous run of the agent cached.
         let is_old = next == Next::End(End::Moving) && !is_fresh(&self.settings, seen);
         let next = if is_old { Next::Rest } else { next };
         let (before, pid) = (self.rulings.borrow().ruling, seen.engine.pid.unwrap_or_default());
@@ -316,7 +321,7 @@ impl Keeper {
             (Next::End(_) | Next::GiveUp(_), _) => Ruling::StandsBy,
             (Next::Start, _) => Ruling::Runs(pid),
             (_, Program::Nimsforest) if standing == Standing::Mine => Ruling::Runs(pid),
-            // One makes way for the other.
+            // Keep the role while one process replaces the other.
             (_, Program::Nothing) if standing == Standing::Mine => before,
             (Next::Take | Next::Wait(_), Program::Nimsforest) => before,
             (_, Program::Server) if standing == Standing::Mine => Ruling::Prepares,
@@ -338,7 +343,7 @@ impl Keeper {
         self.rulings.send_if_modified(|told| std::mem::replace(&mut told.ruling, ruling) != ruling);
     }
 
-    /// Streams that one node alone has, though there are others.
+    /// Publishes the streams that have a single replica although the forest has three or more nodes.
     fn tell_single(&self, nodes: &BTreeSet<String>, contents: &Contents) {
         let is_single = |stream: &&Stream| nodes.len() >= ENOUGH && stream.replicas < 2;
         let single = contents.streams.iter().filter(is_single);
@@ -365,7 +370,7 @@ impl Keeper {
             }
             if matches!(change, Change::Raise(ENOUGH..)) {
                 let single = streams::stream(api, stream).await?.filter(|stream| stream.replicas == 1);
-                // What is not answered may have taken effect.
+                // Record this before the request, which may take effect even if it times out.
                 single.and_then(|stream| stream.leader).into_iter().for_each(|node| self.due.add(node));
             }
             return streams::change(api, stream, change).await;
@@ -384,10 +389,11 @@ impl Keeper {
             },
             Next::End(End::HandsOver(_) | End::Moving) => {
                 if let Some(pid) = nimsforest(seen) {
-                    // Without its consumers it would live on and read nothing: it ends whatever came of this.
+                    // Stop NimsForest whatever the result, because without its consumers it would keep running but read
+                    // nothing.
                     let _ = timeout(DRAIN, streams::sweep(api)).await;
                     sleep(DRAIN).await;
-                    // Nobody else waits for the claim: its server may write down what it has to.
+                    // No other node is waiting for the lease, so the server gets more time to flush its state.
                     let stays = *next == Next::End(End::Moving);
                     end(&self.wants, pid, if stays { CLOSES } else { GRACE });
                 }
@@ -410,7 +416,7 @@ impl Keeper {
 
     async fn renew(&mut self, ledger: &Ledger, alone: bool) {
         let now = SystemClock.boottime();
-        // Not while a start is made ready, which this server leads nothing for.
+        // Do not request a leader change while preparing a start, when this server must not lead anything.
         let rests = self.is_whole && self.said == Some(Next::Rest);
         let lead = self.due.next().filter(|_| rests).unwrap_or_default().to_owned();
         if self.tenure.last().is_some_and(|found| found.claim.lead != lead) {
@@ -420,7 +426,7 @@ impl Keeper {
             && now.saturating_sub(self.renewed) >= RENEWAL
             && let Some((claim, follows)) = self.tenure.renew(alone, now)
         {
-            // What is not answered is tried again at the next turn.
+            // A failed renewal is retried in the next iteration.
             let _ = self.write(ledger, (Claim { lead, ..claim }, follows)).await;
         }
     }
@@ -434,8 +440,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// Closes what the server here has of routes to a node that has or had the claim and is away: it could not come
-    /// back beside them, and what it was bound to stays so for more than a minute.
+    /// Closes leftover routes to the current or previous lease holder if that node is down. They would keep it from
+    /// reconnecting, and would keep its consumer bound for more than a minute.
     async fn cut_from_the_dead(&mut self, seen: &Seen) {
         let (Some(found), Some(group)) = (self.tenure.last(), &seen.view.group) else { return };
         let claim = &found.claim;
@@ -471,9 +477,9 @@ impl Keeper {
     }
 }
 
-/// Closes the routes between this host, whose own cluster port is `own`, and the node's.
+/// Closes the route connections between this host and the node `to` with `ss -K`. `own` is the local cluster port.
 async fn cut(to: &Node, own: u16) {
-    // Without brackets the end of an IPv6 address is taken for a port.
+    // Without brackets, `ss` takes the end of an IPv6 address for a port.
     let (ip, theirs) = (to.address.ip(), format!(":{}", to.ports.cluster));
     let (there, own) = (if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }, format!(":{own}"));
     let routes = ["-K", "dst", &there, "and", "(", "dport", "=", &theirs, "or", "sport", "=", &own, ")"];

@@ -1,4 +1,4 @@
-//! What is next on this node, so that NimsForest runs on one node of the forest and on no other. Pure.
+//! Chooses this node's next action, so that NimsForest runs on exactly one node of the forest. This module does no I/O.
 //!
 //! ```text
 //!  stands by ──► takes the claim ──► makes ready: sweeps, moves leaders, … ──► starts NimsForest ──► tends to it
@@ -6,9 +6,12 @@
 //!      └── gives the claim up ◄────────────┴──── NimsForest has ended, or is to ◄───┘
 //! ```
 //!
-//! What the real one dies of, or loses messages by, is a rule here: it starts beside no other, on no node that is not
-//! whole itself, with none of its earlier consumers left, never while anything is led by the server whose place it
-//! takes; `RIVER` loses no copy while it is read; `decomposer` is never deleted, and no server taken out of the group.
+//! The rules prevent the conditions under which NimsForest crashes or loses messages:
+//!
+//! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
+//! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
+//! - `RIVER` never loses a replica while it is being read.
+//! - `decomposer` is never deleted, and no server is peer-removed.
 
 use std::collections::BTreeSet;
 
@@ -18,136 +21,137 @@ use crate::nimsforest::claim::ledger::STREAM as LEDGER;
 use crate::nimsforest::claim::{Claim, Standing};
 use crate::nimsforest::streams::{ALL, Change, Contents, RIVER};
 
-/// From so many nodes on one can be lost, and another takes over.
+/// Minimum number of nodes for automatic failover.
 pub const ENOUGH: usize = 3;
-/// After so many starts that failed another node tries.
+/// Number of failed starts after which another node takes over.
 pub const TRIES: u32 = 6;
 
-/// What has the node's store.
+/// The process that is running on the node's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program {
-    /// Nothing that answers.
+    /// No process that responds.
     Nothing,
-    /// A nats-server of ours.
+    /// The standby server.
     Server,
     /// NimsForest.
     Nimsforest,
 }
 
-/// All that counts.
+/// Inputs of the decision.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
-    /// This node.
+    /// Name of this node.
     pub me: &'a str,
-    /// The forest's nodes, without one that leaves.
+    /// All nodes of the forest except one that is leaving.
     pub nodes: &'a BTreeSet<String>,
-    /// The node that leaves, while anything may be left on it that has to be kept.
+    /// The leaving node, while it may still hold data that must be moved.
     pub leaver: Option<&'a str>,
-    /// What runs here.
+    /// The process that is running on this node.
     pub program: Program,
-    /// How the claim stands.
+    /// State of the leader lease.
     pub standing: &'a Standing,
-    /// The claim as it was read last.
+    /// The lease as it was last read.
     pub claim: Option<&'a Claim>,
-    /// The node that a person wants to run NimsForest.
+    /// The node named in the operator's promote request.
     pub wish: Option<&'a str>,
-    /// The meta group, by its leader's word.
+    /// The meta group, as reported by its leader.
     pub group: Option<&'a Group>,
-    /// What is in JetStream, the claim's own stream among it. Asked by the holder alone.
+    /// Streams and consumers, including the lease stream. Only the lease holder queries them.
     pub contents: Option<&'a Contents>,
-    /// Starts of NimsForest here that failed lately.
+    /// Number of consecutive failed runs of NimsForest on this node.
     pub tries: u32,
-    /// Were the connections to the holder of before cut in this term?
+    /// Whether the connections to the previous lease holder have been closed.
     pub cut: bool,
-    /// Does a NimsForest that is to end wait until its server does not lead the group any more?
+    /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
     pub lingers: bool,
 }
 
-/// What is next.
+/// The next action on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing: all is as it should be here.
+    /// Nothing to do.
     Rest,
-    /// It comes by itself, or another node has to do something.
+    /// Wait for a condition that resolves on its own or depends on another node.
     Wait(Wait),
-    /// The claim is taken.
+    /// Acquire the lease.
     Take,
-    /// NimsForest ends here, and the nats-server takes its place.
+    /// Stop NimsForest and replace it with the standby server.
     End(End),
-    /// The claim goes to this node.
+    /// Release the lease to the named successor.
     GiveUp(String),
-    /// NimsForest's streams are made, with so many copies.
+    /// Create NimsForest's streams with this number of replicas.
     Make(usize),
-    /// The consumers of earlier starts are deleted.
+    /// Delete the consumers of previous runs.
     Sweep,
-    /// Connections to this node, which is dead or cut off, are closed: what it was bound to stays so as long as they do.
+    /// Close the connections to the named node, which is dead or partitioned. Its consumer stays bound while they are
+    /// open.
     Cut(String),
-    /// This server leads something.
+    /// Transfer a leadership to the named server.
     Lead(Led, String),
-    /// This stream gets so many copies.
+    /// Scale the named stream up to this number of replicas.
     Raise(String, usize),
-    /// This stream keeps its leader's copy alone.
+    /// Scale the named stream down to its leader's replica.
     Lower(String),
-    /// Of this stream this node, which leaves, gives its copy up to another.
+    /// Move the replica of a stream (first field) off a leaving node (second field).
     Release(String, String),
-    /// NimsForest takes the nats-server's place.
+    /// Replace the standby server with NimsForest.
     Start,
 }
 
-/// What has a leader.
+/// A Raft group whose leadership can be transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Led {
-    /// The group of all servers.
+    /// The meta group.
     Meta,
     /// A stream.
     Stream(String),
-    /// NimsForest's one lasting consumer.
+    /// `decomposer`, NimsForest's only permanent consumer.
     Decomposer,
 }
 
-/// What is waited for.
+/// The reason for waiting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wait {
-    /// The claim's leader does not answer.
+    /// The lease or the state of the streams cannot be read.
     Claim,
-    /// This node runs NimsForest, or is about to.
+    /// The named node runs NimsForest or is about to.
     StandsBy(String),
-    /// The same, but it is silent, and with fewer than three nodes nobody takes over by itself.
+    /// The named lease holder is unresponsive, and there is no automatic failover with fewer than three nodes.
     Silent(String),
-    /// A nats-server is to answer on this node first.
+    /// The standby server on this node does not respond yet.
     Server,
-    /// This node is no current member of the group, or that has no leader.
+    /// This node is not a current member of the meta group, or the meta group has no leader.
     Group,
-    /// Another node is to run it.
+    /// The named node should acquire the lease instead.
     Other(String),
-    /// Another server is to lead the group before this one ends.
+    /// Meta leadership must move to another server before this one stops.
     Lead,
-    /// A stream has no leader, or is being changed.
+    /// The named stream has no leader, has a lagging replica, or is being changed.
     Stream(String),
-    /// Somebody is bound to `decomposer` still.
+    /// A subscriber is still bound to `decomposer`.
     Bound,
-    /// None of the other nodes is there.
+    /// No other node is available.
     Neighbours,
-    /// The witness is in the group still: a copy that came to lie there would be gone with it.
+    /// The witness is still in the meta group. A replica placed on it would be lost when it is removed.
     Witness,
 }
 
-/// Why NimsForest ends.
+/// The reason for stopping NimsForest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// The claim could not be renewed in time.
+    /// The lease was not renewed in time.
     Lapsed,
-    /// Nobody knows whose the claim is.
+    /// The lease is unknown, or this node does not hold it.
     Unclaimed,
-    /// The claim is this node's.
+    /// The named node holds the lease.
     Anothers(String),
-    /// This node is to run it from now on.
+    /// Switchover to the named node.
     HandsOver(String),
-    /// A node leaves or has left: streams lose copies, which they must not while it reads them.
+    /// A node is leaving or has left, so replicas must be removed. That is unsafe while NimsForest reads the streams.
     Moving,
 }
 
-/// Decides.
+/// Returns the next action for this node.
 #[must_use]
 pub fn decide(inputs: &Inputs<'_>) -> Next {
     let next = by_the_claim(inputs);
@@ -164,12 +168,13 @@ fn by_the_claim(inputs: &Inputs<'_>) -> Next {
     match inputs.standing {
         Standing::Mine => holds(inputs, runs),
         Standing::Lapsed => Next::End(End::Lapsed),
-        // Where nobody takes over, none can run beside it.
+        // With fewer than three nodes there is no failover, so no second instance can start.
         Standing::Unread if runs && inputs.nodes.len() >= ENOUGH => Next::End(End::Unclaimed),
         Standing::Unread => Next::Wait(Wait::Claim),
         Standing::Others(node) | Standing::Silent(node) if runs => Next::End(End::Anothers(node.clone())),
         Standing::Others(node) => stand_by(inputs, node),
-        // One that leaves gives it up itself; a dead one leaves no more once a person has said that it is dead.
+        // A leaving holder releases the lease itself. A dead one stops counting as leaving once the operator declares
+        // it dead.
         Standing::Silent(node) if inputs.nodes.contains(node) || inputs.leaver == Some(node.as_str()) => {
             Next::Wait(Wait::Silent(node.clone()))
         }
@@ -185,13 +190,14 @@ fn by_the_claim(inputs: &Inputs<'_>) -> Next {
     }
 }
 
-/// Beside `holder` the first of the others sees to who leads the group: itself, or for a moment the node that the claim
-/// names.
+/// Returns the action of a standby node. The first current node other than `holder` manages meta leadership. It moves
+/// leadership from the holder to itself, or temporarily to the node named in the lease.
 ///
-/// A server begins again with what was decided before it last wrote that down: once a minute, when it comes to lead, and
-/// when it ends, but for a leader that is just bringing another up to date. One that had the only copy of a stream then leads
-/// that stream for a moment though others have copies by now, and writes into its own what belongs behind all that it has
-/// missed: acknowledged messages are lost where that copy is used later (seen with nats-server 2.12.8).
+/// A restarted server replays from its last meta snapshot. It takes a snapshot once a minute, when it becomes leader,
+/// and on shutdown unless it is a leader that is catching up a follower. If its snapshot shows it holding the only
+/// replica of a stream, it briefly leads that stream although other replicas now exist. It then appends new messages to
+/// its own replica without the ones that it has missed. Acknowledged messages are lost if that replica is used later
+/// (seen with nats-server 2.12.8).
 fn stand_by(inputs: &Inputs<'_>, holder: &str) -> Next {
     let stands_by = Next::Wait(Wait::StandsBy(holder.to_owned()));
     let Some(group) = inputs.group.filter(|_| inputs.program == Program::Server) else { return stands_by };
@@ -207,7 +213,7 @@ fn stand_by(inputs: &Inputs<'_>, holder: &str) -> Next {
     }
 }
 
-/// The other nodes that are whole: each could run NimsForest, or lead what it needs.
+/// Returns the other nodes that are current in the meta group. Each could run NimsForest or take over a leadership.
 fn others<'a>(inputs: &'a Inputs<'_>) -> impl Iterator<Item = &'a String> {
     let current = |node: &&String| inputs.group.is_some_and(|group| group.has_current(node));
     inputs.nodes.iter().filter(|node| *node != inputs.me).filter(current)
@@ -220,7 +226,7 @@ fn may_take(inputs: &Inputs<'_>) -> Result<(), Wait> {
     let Some(group) = inputs.group.filter(|group| group.has_current(inputs.me)) else {
         return Err(Wait::Group);
     };
-    // The first claim is the founder's, also where that is to leave.
+    // The first lease goes to the founder, even if it is leaving.
     let founder = inputs.wish.filter(|wish| inputs.claim.is_none() && *wish != inputs.me);
     if let Some(founder) = founder.filter(|founder| group.has_current(founder)) {
         return Err(Wait::Other(founder.to_owned()));
@@ -235,7 +241,7 @@ fn may_take(inputs: &Inputs<'_>) -> Result<(), Wait> {
     }
     let unfit = !inputs.nodes.contains(inputs.me) || inputs.tries >= TRIES;
     let wished = inputs.wish.is_some_and(|wish| wish != inputs.me);
-    // Where nobody may take over what is still this node's, it takes it anew, to give it up.
+    // If the lease still names this node, others may be unable to take it. Reacquire it in order to release it.
     let is_own = inputs.claim.is_some_and(|claim| claim.holder == inputs.me);
     match other {
         Some(node) if (unfit || wished) && !is_own => Err(Wait::Other(node.clone())),
@@ -243,7 +249,8 @@ fn may_take(inputs: &Inputs<'_>) -> Result<(), Wait> {
     }
 }
 
-/// Who is to run NimsForest in this node's place, if another is to.
+/// Returns the successor if NimsForest should move: on a promote request, when this node leaves, or after too many
+/// failed starts.
 fn heir(inputs: &Inputs<'_>) -> Option<String> {
     let wish = others(inputs).find(|node| Some(node.as_str()) == inputs.wish);
     let goes = !inputs.nodes.contains(inputs.me);
@@ -262,7 +269,8 @@ fn holds(inputs: &Inputs<'_>, runs: bool) -> Next {
     }
 }
 
-/// Beside a NimsForest that runs its streams get the copies that they lack, and lose none.
+/// Returns the action while NimsForest is running. Its streams may be scaled up, but it must stop before they lose a
+/// replica.
 fn tend(inputs: &Inputs<'_>) -> Next {
     let Some(contents) = inputs.contents else { return Next::Rest };
     let is_read = |stream: &&Stream| stream.name != LEDGER;
@@ -274,7 +282,7 @@ fn tend(inputs: &Inputs<'_>) -> Next {
         return ledger.and_then(|ledger| gather(inputs, ledger).err()).unwrap_or(Next::Rest);
     }
     if let Some(leaver) = inputs.leaver {
-        // A new copy might come to lie there.
+        // Do not scale up, because a new replica could be placed on the leaving node.
         return ledger.and_then(|ledger| release(inputs, ledger, leaver).err()).unwrap_or(Next::Rest);
     }
     if others(inputs).count() + 1 < ENOUGH || witness(inputs) {
@@ -283,8 +291,8 @@ fn tend(inputs: &Inputs<'_>) -> Next {
     raise(contents).unwrap_or(Next::Rest)
 }
 
-/// Has it copies that are to go? With fewer than three nodes what there is lies where NimsForest runs, and on one that
-/// leaves there is nothing.
+/// Returns whether the stream has replicas that must be removed or moved. With fewer than three nodes, the only replica
+/// belongs on the active node. A leaving node must hold none.
 fn is_out_of_place(inputs: &Inputs<'_>, stream: &Stream) -> bool {
     if inputs.nodes.len() < ENOUGH {
         return stream.replicas > 1 || stream.leader.as_ref().is_some_and(|leader| leader != inputs.me);
@@ -292,15 +300,15 @@ fn is_out_of_place(inputs: &Inputs<'_>, stream: &Stream) -> bool {
     inputs.leaver.is_some_and(|leaver| stream.is_on(leaver))
 }
 
-/// Is a server in the group that is no node's?
+/// Returns whether a witness is a member of the meta group.
 fn witness(inputs: &Inputs<'_>) -> bool {
     inputs.group.is_some_and(|group| group.members.iter().any(|member| member.name.starts_with("w-")))
 }
 
-/// The first stream that has too few copies; one at a time.
+/// Returns the action that scales up the first under-replicated stream. Streams are scaled one at a time.
 fn raise(contents: &Contents) -> Option<Next> {
     let few = |stream: &&Stream| stream.replicas < ENOUGH;
-    // The claim first: nobody else can take over without it.
+    // Scale the lease stream first, because failover depends on it.
     let names = std::iter::once(LEDGER).chain(ALL);
     let stream = names.filter_map(|name| contents.stream(name)).find(few)?;
     let settles = contents.streams.iter().find(|stream| stream.settling || stream.leader.is_none());
@@ -310,7 +318,8 @@ fn raise(contents: &Contents) -> Option<Next> {
     })
 }
 
-/// All that has to be so before NimsForest takes the server's place; `Err`: what is missing first.
+/// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the action for the first
+/// unmet one.
 fn prepare(inputs: &Inputs<'_>) -> Result<Next, Next> {
     let group = inputs.group.filter(|group| group.has_current(inputs.me)).ok_or(Next::Wait(Wait::Group))?;
     let contents = inputs.contents.ok_or(Next::Wait(Wait::Claim))?;
@@ -342,7 +351,7 @@ fn prepare(inputs: &Inputs<'_>) -> Result<Next, Next> {
     }
     if !several {
         contents.streams.iter().try_for_each(|stream| gather(inputs, stream))?;
-        // A witness alone beside it gets the lead at the swap.
+        // If the witness is the only other member, it becomes leader during the swap.
         let leads = group.leader == inputs.me;
         let heir = self::others(inputs).next().filter(|_| leads);
         return heir.map_or(Ok(Next::Start), |heir| Err(Next::Lead(Led::Meta, heir.clone())));
@@ -358,7 +367,8 @@ fn prepare(inputs: &Inputs<'_>) -> Result<Next, Next> {
     Ok(Next::Start)
 }
 
-/// Fewer than three nodes: what there is lies here, where NimsForest runs, and nothing waits for another node.
+/// Moves the stream to a single replica on this node. This applies with fewer than three nodes, so that NimsForest
+/// depends on no other node. `Err` holds the next action.
 fn gather(inputs: &Inputs<'_>, stream: &Stream) -> Result<(), Next> {
     let leads = stream.leader.as_deref() == Some(inputs.me);
     let name = stream.name.clone();
@@ -373,7 +383,7 @@ fn gather(inputs: &Inputs<'_>, stream: &Stream) -> Result<(), Next> {
     }
 }
 
-/// A node that leaves has no copy any more, and another node has it in its place.
+/// Moves the stream's replica from the leaving node to another node. `Err` holds the next action.
 fn release(inputs: &Inputs<'_>, stream: &Stream, leaver: &str) -> Result<(), Next> {
     if !stream.is_on(leaver) {
         return Ok(());
@@ -393,8 +403,9 @@ fn release(inputs: &Inputs<'_>, stream: &Stream, leaver: &str) -> Result<(), Nex
     })
 }
 
-/// The server here is about to end for a moment: nothing is led by it then. Where a copy is missing with its node, `RIVER`
-/// is on the one that keeps the lead alone: a new consumer waits for no vote there.
+/// Transfers all leaderships off this server, which is about to stop briefly. If a node with a `RIVER` replica is down,
+/// `RIVER` is scaled down to the new leader's replica, so that creating a consumer needs no election. `Err` holds the
+/// next action.
 fn leave_the_lead(inputs: &Inputs<'_>, group: &Group, contents: &Contents) -> Result<(), Next> {
     let holders = |stream: &Stream| {
         let others = stream.others.iter().map(|(node, _)| node.clone());
@@ -410,7 +421,7 @@ fn leave_the_lead(inputs: &Inputs<'_>, group: &Group, contents: &Contents) -> Re
         return keeps(Led::Meta);
     }
     for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.me)) {
-        // What lies here alone goes on with NimsForest's own server.
+        // A stream without a replica on the target node stays here and continues on NimsForest's embedded server.
         match stream.others.iter().find(|(node, _)| node == keeper) {
             Some((_, true)) => return keeps(Led::Stream(stream.name.clone())),
             Some((_, false)) => return Err(Next::Wait(Wait::Stream(stream.name.clone()))),
@@ -433,7 +444,7 @@ fn leave_the_lead(inputs: &Inputs<'_>, group: &Group, contents: &Contents) -> Re
 }
 
 impl Next {
-    /// What is asked of a stream, where it is that.
+    /// Returns the stream and the change to request, if this action changes a stream.
     #[must_use]
     pub fn change(&self) -> Option<(&str, Change<'_>)> {
         match self {

@@ -1,4 +1,4 @@
-//! NimsForest on more than one node: which of them runs it, and how it comes to run there.
+//! NimsForest failover: chooses the node that runs NimsForest and prepares its start.
 //!
 //! ```text
 //!   claim: who may ────┐
@@ -6,10 +6,10 @@
 //!   the meta group ────┘
 //! ```
 //!
-//! Everywhere a nats-server of ours stands on the node's store; on the one node that has the [`claim`], it makes way for
-//! NimsForest once [`machine`] says so: the consumers of its earlier starts are gone, nobody is bound to `decomposer`,
-//! and no group is led by the server that is about to end ([`streams`]). Whenever NimsForest ends, the nats-server
-//! comes back in its place, and it begins anew.
+//! Every node runs a standby server on its store. On the node that holds the leader lease ([`claim`]), NimsForest
+//! replaces that server once [`machine`] allows it. By then the consumers of previous runs are deleted, nothing is
+//! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
+//! exits, the standby server returns and the cycle repeats.
 
 pub mod claim;
 mod due;

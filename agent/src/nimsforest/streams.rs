@@ -1,9 +1,9 @@
-//! What NimsForest has in JetStream, and what is asked for it while a nats-server stands in its place.
+//! NimsForest's streams and consumers, and the JetStream requests that prepare them for its start.
 //!
-//! NimsForest gives its consumers on `RIVER` new names at each start and deletes none, and a work queue takes no second
-//! consumer of the same subjects: so those of before go first. `decomposer` stays, for NimsForest would read all of
-//! `HUMUS` again without it. Who calls [`sweep`], [`Change::Lower`] or [`make`] has the claim, and NimsForest does not
-//! run: [`super::machine`] sees to that.
+//! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
+//! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
+//! otherwise reprocess all of `HUMUS`. Callers of [`sweep`], [`Change::Lower`] and [`make`] must hold the lease, and
+//! NimsForest must be stopped or about to stop. [`super::machine`] ensures this.
 
 use std::time::Duration;
 
@@ -15,99 +15,101 @@ use crate::jetstream::monitor::Unanswered;
 use crate::jetstream::streams::Stream;
 use crate::nimsforest::claim::ledger::STREAM;
 
-/// The work queue that its trees read.
+/// The work queue stream that NimsForest's trees consume.
 pub const RIVER: &str = "RIVER";
-/// What `decomposer` reads.
+/// The stream that the `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
-/// Its state, a key-value bucket.
+/// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
-/// All that NimsForest makes itself, where they are missing.
+/// The streams that NimsForest creates itself if they are missing.
 pub const ALL: [&str; 3] = [RIVER, HUMUS, SOIL];
-/// Those that the node that has the claim moves, and nobody else.
+/// The streams whose replicas only the lease holder may move.
 pub const KEPT: [&str; 4] = [STREAM, RIVER, HUMUS, SOIL];
-/// The one consumer that is kept.
+/// The only consumer that is kept across runs.
 pub const DECOMPOSER: &str = "decomposer";
 
-/// A leader that is just being replaced does not answer: it is asked again rather than waited for.
+/// Timeout of a query. No response arrives during a leader change, so retrying is faster than waiting.
 const QUESTION: Duration = Duration::from_secs(2);
-/// A change that is not answered in time may have taken effect: what is, is looked at again.
+/// Timeout of a change. A change that times out may still have taken effect, so the state is read again.
 const CHANGE: Duration = Duration::from_secs(5);
-/// How long the consumers of before may take to be gone.
+/// Timeout for deleting all old consumers.
 const SWEEP: Duration = Duration::from_secs(20);
-/// One that is answered takes milliseconds.
+/// Wait for the responses to delete requests, which take milliseconds if they come at all.
 const DELETION: Duration = Duration::from_millis(300);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// JetStream's codes of what is not there.
+/// JetStream's error codes for "stream not found" and "consumer not found".
 const NO_STREAM: u64 = 10059;
 const NO_CONSUMER: u64 = 10014;
 
-/// How `decomposer` stands.
+/// State of the `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decomposer {
-    /// Who leads it.
+    /// The server that leads the consumer.
     pub leader: Option<String>,
-    /// Somebody is bound to it: a NimsForest that lives, or one that a server believes to live. None starts meanwhile.
+    /// Whether a subscriber is bound: a running NimsForest, or one that the server still considers connected. No other
+    /// instance can start until it is unbound.
     pub bound: bool,
 }
 
-/// What is in JetStream.
+/// Current state of NimsForest's streams and consumers.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Contents {
-    /// Those of the streams asked for that there are.
+    /// The requested streams that exist.
     pub streams: Vec<Stream>,
-    /// Names of the consumers that NimsForest's starts have left, or that the running one has.
+    /// Names of NimsForest's consumers on `RIVER`, from the current run or previous ones.
     pub observers: Vec<String>,
-    /// `None`: there is none yet.
+    /// The `decomposer` consumer, or `None` if it does not exist yet.
     pub decomposer: Option<Decomposer>,
 }
 
 impl Contents {
-    /// The stream of this name.
+    /// Returns the stream with this name.
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&Stream> {
         self.streams.iter().find(|stream| stream.name == name)
     }
 }
 
-/// Is it a name that NimsForest gives to a consumer of `RIVER`, and nobody else?
+/// Returns whether `name` has the form that NimsForest uses for its consumers on `RIVER`: `observer-` followed by
+/// digits.
 #[must_use]
 pub fn is_observer(name: &str) -> bool {
     let digits = name.strip_prefix("observer-");
     digits.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Has `node` a copy of it that is current?
+/// Returns whether `node` has a current replica of `stream`.
 #[must_use]
 pub fn is_current_on(stream: &Stream, node: &str) -> bool {
     stream.leader.as_deref() == Some(node)
         || stream.others.iter().any(|(other, current)| other == node && *current)
 }
 
-/// Looks at the streams of these names, and at the consumers.
+/// Reads the state of the named streams and of NimsForest's consumers.
 ///
 /// # Errors
-/// Something did not answer; it is asked again at the next look.
+/// Fails if any request fails. The caller retries in its next iteration.
 pub async fn look(api: &Api, names: &[&str]) -> Result<Contents, Unanswered> {
     let streams = futures::future::try_join_all(names.iter().map(|name| stream(api, name)));
     let (streams, observers, decomposer) = tokio::try_join!(streams, observers(api), decomposer(api))?;
     Ok(Contents { streams: streams.into_iter().flatten().collect(), observers, decomposer })
 }
 
-/// The stream of this name; `None`: there is none.
+/// Returns the stream with this name, or `None` if it does not exist.
 ///
 /// # Errors
-/// No answer.
+/// Fails if the request times out or is rejected.
 pub async fn stream(api: &Api, name: &str) -> Result<Option<Stream>, Unanswered> {
     let told = ask(api, &format!("STREAM.INFO.{name}"), &Value::Null, QUESTION, NO_STREAM).await?;
     Ok(told.as_ref().and_then(Stream::of))
 }
 
-/// Names of NimsForest's consumers on `RIVER`, as the meta leader knows them: lists of the consumers themselves leave
-/// out those that nobody leads.
+/// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full
+/// consumer list omits consumers without a leader.
 ///
 /// # Errors
-/// No answer.
+/// Fails if a request times out or is rejected.
 pub async fn observers(api: &Api) -> Result<Vec<String>, Unanswered> {
     let (mut found, mut offset) = (Vec::new(), 0);
     loop {
@@ -128,7 +130,7 @@ pub async fn observers(api: &Api) -> Result<Vec<String>, Unanswered> {
 
 async fn decomposer(api: &Api) -> Result<Option<Decomposer>, Unanswered> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
-    // There is no consumer where there is no stream.
+    // An error is expected if the stream does not exist, and means that there is no consumer.
     let told = match ask(api, &subject, &Value::Null, QUESTION, NO_CONSUMER).await {
         Err(err) if stream(api, HUMUS).await?.is_some() => return Err(err),
         Err(_) => None,
@@ -140,11 +142,11 @@ async fn decomposer(api: &Api) -> Result<Option<Decomposer>, Unanswered> {
     }))
 }
 
-/// Deletes the consumers that NimsForest's starts have left on `RIVER`, until none is named; their names. Messages that
-/// they have not acknowledged stay in the stream, for the next ones.
+/// Deletes NimsForest's consumers on `RIVER` until none is listed, and returns their names. Unacknowledged messages
+/// stay in the stream for the next consumers.
 ///
 /// # Errors
-/// They are not gone in time.
+/// Fails if the consumers are not gone within the timeout.
 pub async fn sweep(api: &Api) -> Result<Vec<String>, Unanswered> {
     let (mut swept, until) = (Vec::new(), Instant::now() + SWEEP);
     loop {
@@ -157,12 +159,12 @@ pub async fn sweep(api: &Api) -> Result<Vec<String>, Unanswered> {
                 return Err(Unanswered { what: format!("consumers of {RIVER}"), why });
             }
             Err(err) if late => return Err(err),
-            // An order that is not answered takes effect all the same.
+            // A delete request takes effect even if it gets no response.
             Ok(left) => {
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
                 let subjects: Vec<_> = left.iter().map(delete).collect();
                 let deleted = subjects.iter().map(|at| ask(api, at, &Value::Null, QUESTION, NO_CONSUMER));
-                // Nobody answers for one that was led by a server that is gone.
+                // No response arrives for a consumer whose leader is down.
                 let _ = timeout(DELETION, futures::future::join_all(deleted)).await;
                 swept.extend(left.into_iter().filter(|name| !swept.contains(name)).collect::<Vec<_>>());
             }
@@ -171,24 +173,24 @@ pub async fn sweep(api: &Api) -> Result<Vec<String>, Unanswered> {
     }
 }
 
-/// What can be asked for a stream.
+/// A change to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// This server leads it.
+    /// Transfer leadership to the named server.
     Lead(&'a str),
-    /// It gets so many copies.
+    /// Scale up to this number of replicas.
     Raise(usize),
-    /// It keeps so many copies, its leader's among them. Never of [`RIVER`] while NimsForest reads it: messages were
-    /// lost by that.
+    /// Scale down to this number of replicas, including the leader's. Never do this to [`RIVER`] while NimsForest reads
+    /// it, because that has been seen to lose messages.
     Lower(usize),
-    /// This node gives its copy up, to a free one where there is one.
+    /// Peer-remove the named node from the stream. The replica moves to a free node if there is one.
     Release(&'a str),
 }
 
-/// Asks for it; whether it came about the next look tells.
+/// Requests a change to the stream `name`. The caller must read the stream again to confirm it.
 ///
 /// # Errors
-/// No answer, or a refusal.
+/// Fails if the request times out or is rejected.
 pub async fn change(api: &Api, name: &str, change: Change<'_>) -> Result<(), Unanswered> {
     match change {
         Change::Lead(to) => lead(api, &format!("STREAM.LEADER.STEPDOWN.{name}"), to).await,
@@ -204,18 +206,18 @@ pub async fn change(api: &Api, name: &str, change: Change<'_>) -> Result<(), Una
     }
 }
 
-/// Lets the server `to` lead `decomposer`.
+/// Transfers leadership of `decomposer` to the server `to`.
 ///
 /// # Errors
-/// No answer, or a refusal.
+/// Fails if the request times out or is rejected.
 pub async fn lead_decomposer(api: &Api, to: &str) -> Result<(), Unanswered> {
     lead(api, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), to).await
 }
 
-/// Lets the server `to` lead the meta group; `sys` is a client of the system account.
+/// Transfers meta leadership to the server `to`. `sys` must be a client of the system account.
 ///
 /// # Errors
-/// No answer, or a refusal.
+/// Fails if the request times out or is rejected.
 pub async fn lead_meta(sys: &Api, to: &str) -> Result<(), Unanswered> {
     lead(sys, "META.LEADER.STEPDOWN", to).await
 }
@@ -230,10 +232,11 @@ async fn lead(api: &Api, subject: &str, to: &str) -> Result<(), Unanswered> {
     }
 }
 
-/// Makes NimsForest's streams as it would make them itself, but with so many copies. One that there is stays as it is.
+/// Creates NimsForest's streams with the configuration that it would use itself, but with `copies` replicas. Existing
+/// streams are not changed.
 ///
 /// # Errors
-/// No answer, or a refusal.
+/// Fails if a request times out or is rejected.
 pub async fn make(api: &Api, copies: usize) -> Result<(), Unanswered> {
     for (name, config) in configs(copies) {
         if stream(api, name).await?.is_none() {
@@ -262,7 +265,7 @@ fn configs(copies: usize) -> [(&'static str, Value); 3] {
     [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
 }
 
-/// One question; `None`: there is no such thing, by this code of JetStream's.
+/// Sends a JetStream API request. Returns `None` if the response has the error code `missing`.
 async fn ask(
     api: &Api,
     subject: &str,
@@ -286,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nimsforest_names_so_is_swept() {
+    fn only_nimsforest_consumer_names_are_selected_for_deletion() {
         for (name, is) in [
             ("observer-1766000000000000000", true),
             ("observer-0", true),

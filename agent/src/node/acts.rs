@@ -1,24 +1,24 @@
-//! What the agent has done to bring the node where it should be, since it began.
+//! Statistics of the applies that the agent has run since it started.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// By step. A clone is cheap.
+/// Apply statistics by step name. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acts(Arc<BTreeMap<&'static str, Tally>>);
 
-/// Of one step.
+/// Apply statistics of one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     pub done: u64,
     pub failed: u64,
-    /// How long all of them took, with what they waited for.
+    /// Total duration of the applies, including time spent waiting.
     pub took: Duration,
 }
 
 impl Acts {
-    /// One more has ended.
+    /// Records a finished apply. `is_done` is whether it succeeded.
     pub fn count(&mut self, step: &'static str, is_done: bool, took: Duration) {
         let tally = Arc::make_mut(&mut self.0).entry(step).or_default();
         tally.done += u64::from(is_done);
@@ -26,7 +26,7 @@ impl Acts {
         tally.took += took;
     }
 
-    /// Each step that had something to do.
+    /// Returns the statistics of every step that has been applied.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Tally)> {
         self.0.iter().map(|(step, tally)| (*step, *tally))
     }
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_counts_once_and_a_copy_stays_as_it_was() {
+    fn each_apply_is_counted_once_and_clones_are_unaffected() {
         let mut acts = Acts::default();
         acts.count("registry", true, Duration::from_secs(2));
         let before = acts.clone();

@@ -1,4 +1,4 @@
-//! A child that lives and is of no use any more.
+//! Describes a child process that is still running but hung.
 
 use std::time::{Duration, Instant};
 
@@ -6,30 +6,30 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// What is wrong with a process that lives, for as long as it does.
+/// The kind of hang. Each kind lasts until the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Illness {
-    /// It says nothing at all.
+    /// Neither the monitoring port nor the client port responds.
     Silent,
-    /// JetStream answers no more.
+    /// JetStream is no longer available.
     JetStreamGone,
-    /// Writes failed, and streams stay dead of it.
+    /// Writes failed, and the affected streams remain unusable.
     StoreFailed,
-    /// It follows a leader whom none of its clients can ask anything.
+    /// The server follows a meta leader, but its clients' JetStream API requests get no response.
     Deaf,
 }
 
-/// A process that is to be replaced.
+/// A hung process that must be restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ailment {
     pub pid: u32,
     pub illness: Illness,
-    /// Since when it could be.
+    /// Time at which the hang was detected.
     pub since: Instant,
 }
 
 impl Ailment {
-    /// What is said of it, where a server may be silent for `limit`.
+    /// Returns the fault to report. `limit` is the time for which a server may be unresponsive.
     pub fn fault(&self, limit: Duration) -> Fault {
         let message = match self.illness {
             Illness::Silent => format!(

@@ -1,29 +1,31 @@
-//! What NimsForest's application says of itself: its server answers long before it works, and goes on answering where it
-//! does not. Pure.
+//! Derives the startup state of the NimsForest application from its log. Probing its embedded server is not enough,
+//! because that responds long before the application works and also when it has failed. This module does no I/O.
 
 use std::net::SocketAddr;
 
 const OPERATIONAL: &str = "NimsForest is fully operational";
 const API: &str = "Management API at http://";
-/// It goes on without its configured part, and says that it is operational all the same.
+/// Logged if the part configured in `forest.yaml` fails to start. NimsForest keeps running and still reports itself as
+/// operational.
 const HALF: &str = "Failed to start runtime forest";
 
-/// Its first lines, or those of the server inside.
+/// The first log lines of NimsForest and of its embedded server.
 const STARTS: [&str; 2] = ["Starting NimsForest", "Starting nats-server"];
 
-/// What it has said since its start.
+/// Startup state that NimsForest has logged in its current run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Said {
-    /// It is fully operational.
+    /// Whether it has reported itself as fully operational.
     pub operational: bool,
-    /// Where its own /health is, which only its configured part has.
+    /// Address of its own `/health`, which exists only if the part configured in `forest.yaml` runs.
     pub api: Option<SocketAddr>,
-    /// Its configured part did not start: the line that says so.
+    /// The log line that reports that the part configured in `forest.yaml` failed to start.
     pub half: Option<String>,
 }
 
 impl Said {
-    /// By the `telling` lines of its run. Of one that an earlier agent has started the first may be gone.
+    /// Parses the retained log lines of a run. An adopted process whose start lines are no longer available counts as
+    /// operational.
     pub fn of(telling: &[String], adopted: bool) -> Self {
         let line = |mark: &str| telling.iter().find(|line| line.contains(mark));
         let runs_for_long = adopted && STARTS.iter().all(|start| line(start).is_none());
@@ -37,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_operational_when_it_says_so() {
+    fn startup_state_is_parsed_from_log_lines() {
         let said = |lines: &[&str]| {
             let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
             Said::of(&lines, false)

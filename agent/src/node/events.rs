@@ -1,4 +1,4 @@
-//! The last state changes, for `/events`: what changed, when, and why.
+//! The recent state changes that `/events` serves, each with its time and reason.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,35 +7,35 @@ use forest_core::reason::{Reason, ReasonCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// How many changes are kept: a quiet node's of months, a troubled one's of a night.
+/// Number of events kept. That covers months on a quiet node, or a night on a failing one.
 const KEPT: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
-    /// RFC 3339.
+    /// Time of the event in RFC 3339 format.
     pub time: String,
-    /// The step or the check's key.
+    /// Name of the step or health check.
     pub step: String,
-    /// `pass`, `warn`, `fail`, or a word of the step's own (`ready`, `reload`, `stopping`).
+    /// `pass`, `warn` or `fail`, or `at` for progress and for the agent's own actions.
     pub status: String,
-    /// The stable code, where there is one.
+    /// Stable reason code, if there is one.
     pub reason: Option<ReasonCode>,
     pub message: String,
 }
 
-/// How an agent begins to say that it was to execute itself anew, and does not.
+/// Prefix of the message with which an agent reports that it refused a reload.
 pub const NO_RELOAD: &str = "not reloading";
 
-/// A ring of the last changes, oldest first; a clone shares it.
+/// Ring buffer of recent events, oldest first. Clones share it until one is modified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Events {
     ring: Arc<VecDeque<EventRecord>>,
-    /// How many there ever were, those that made room among them.
+    /// Total number of events, including evicted ones.
     count: usize,
 }
 
 impl Events {
-    /// Adds a change, dated now; the oldest makes room.
+    /// Appends an event with the current time, evicting the oldest if the buffer is full.
     pub fn push(&mut self, step: &str, status: &str, reason: Option<Reason>, message: &str) {
         self.count += 1;
         let ring = Arc::make_mut(&mut self.ring);
@@ -51,17 +51,17 @@ impl Events {
         });
     }
 
-    /// All that are kept, oldest first.
+    /// Returns all retained events, oldest first.
     pub fn all(&self) -> Vec<EventRecord> {
         self.ring.iter().cloned().collect()
     }
 
-    /// How many there ever were.
+    /// Returns the total number of events, including evicted ones.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Those that came after the first `count`, as far as they are kept.
+    /// Returns the retained events that came after the first `count`.
     pub fn after(&self, count: usize) -> Vec<EventRecord> {
         let known = self.ring.len().saturating_sub(self.count.saturating_sub(count));
         self.ring.iter().skip(known).cloned().collect()
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_makes_room() {
+    fn oldest_event_is_evicted_when_the_buffer_is_full() {
         let mut events = Events::default();
         for n in 0..=KEPT {
             events.push("share", "pass", None, &n.to_string());

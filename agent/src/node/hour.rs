@@ -1,4 +1,4 @@
-//! The load of the engine in the last hour: the highest of each minute.
+//! CPU history of the engine: the peak of each minute in the last hour.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,22 +6,23 @@ use std::time::{Duration, Instant};
 const MINUTE: Duration = Duration::from_secs(60);
 const MINUTES: usize = 60;
 
-/// A ring of minutes, oldest first.
+/// Ring buffer of per-minute CPU peaks, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hour {
     minutes: VecDeque<u16>,
-    /// When the last of them began.
+    /// Start of the current minute.
     since: Option<Instant>,
 }
 
 impl Hour {
-    /// Notes what is seen `now`, in percent of one core; `None`: the engine does not answer.
+    /// Records a sample at `now`, in percent of one core. `None` means that the engine did not respond, and counts as
+    /// 0.
     pub fn see(&mut self, cpu_percent: Option<f64>, now: Instant) {
         let mut since = *self.since.get_or_insert(now);
         if self.minutes.is_empty() {
             self.minutes.push_back(0);
         }
-        // A machine that slept has no load to tell of.
+        // Start again after a gap of more than an hour, such as a suspend.
         if now.saturating_duration_since(since) > MINUTE * 60 {
             *self = Self { minutes: [0].into(), since: Some(now) };
             since = now;
@@ -45,7 +46,7 @@ impl Hour {
         }
     }
 
-    /// The minutes, oldest first.
+    /// Returns the peak of each minute, oldest first.
     pub fn minutes(&self) -> Vec<u16> {
         self.minutes.iter().copied().collect()
     }
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_minute_keeps_its_highest_load_and_the_oldest_makes_room() {
+    fn history_keeps_the_peak_of_each_minute_for_one_hour() {
         let (mut hour, begun) = (Hour::default(), Instant::now());
         for (second, load) in
             [(0, Some(3.4)), (30, Some(120.6)), (59, None), (60, Some(7.0)), (185, Some(9.0))]

@@ -1,5 +1,5 @@
-//! NimsForest's lives, one after the other, on the node that runs it: how far the present one is, and what the last ones
-//! ended of. Pure: events and times come in.
+//! Run history of NimsForest on this node: the readiness of the current run and the failures of previous ones. This
+//! module does no I/O. The caller supplies events and times.
 
 use std::time::{Duration, Instant};
 
@@ -9,24 +9,26 @@ use forest_core::reason::Reason;
 use crate::fault::Fault;
 use crate::node::Said;
 
-/// One that was well for so long has nothing to do with those before it.
+/// Time for which a run must be healthy before earlier failures are forgotten.
 const PROVEN: Duration = Duration::from_secs(60);
-/// So many that failed in a row are a loop: the next one has to be well for [`CALM`] before anybody believes it.
+/// Number of consecutive failures that counts as a crash loop. The next run must then be healthy for [`CALM`] before it
+/// is reported as ready.
 const LOOP: u32 = 3;
 const CALM: Duration = Duration::from_secs(10);
 const FIRST_WAIT: Duration = Duration::from_secs(1);
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// What is known of them.
+/// The current and previous runs of NimsForest.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Lives {
-    /// The one that lives.
+    /// The current run.
     life: Option<Life>,
-    /// The process that ended last.
+    /// Pid of the last process that exited.
     buried: Option<u32>,
-    /// How many have failed in a row: ended by themselves, or were ended because they did not come to work.
+    /// Number of consecutive failed runs, which exited with an error or stopped before becoming ready. SIGKILL does not
+    /// count.
     pub failures: u32,
-    /// What the last one that ended did so of, and when.
+    /// Time and cause of the last exit.
     pub last: Option<(Instant, Fault)>,
 }
 
@@ -35,33 +37,33 @@ struct Life {
     pid: u32,
     since: Instant,
     said: Said,
-    /// What its own /health answered last; `None`: not asked yet.
+    /// Latest result of NimsForest's own `/health`, or `None` if it has not been probed yet.
     answers: Option<Result<(), String>>,
     ready_since: Option<Instant>,
 }
 
 impl Lives {
-    /// The process that is NimsForest, if one lives.
+    /// Returns the pid of the running NimsForest, if there is one.
     pub fn pid(&self) -> Option<u32> {
         self.life.as_ref().map(|life| life.pid)
     }
 
-    /// Lives the process `pid`, or was it the last that ended?
+    /// Returns whether `pid` is the current process or the last one that exited.
     pub fn knows(&self, pid: u32) -> bool {
         self.pid() == Some(pid) || self.buried == Some(pid)
     }
 
-    /// What it has said of itself.
+    /// Returns the startup state that the current run has logged.
     pub fn said(&self) -> Option<&Said> {
         self.life.as_ref().map(|life| &life.said)
     }
 
-    /// How long it lives, as far as this agent knows.
+    /// Returns the time since this agent first saw the current run.
     pub fn lasts(&self, now: Instant) -> Duration {
         self.life.as_ref().map_or(Duration::ZERO, |life| now.saturating_duration_since(life.since))
     }
 
-    /// The process `pid` lives, and has said this since its start.
+    /// Records that the process `pid` is running and has logged the startup state `said`.
     pub fn lives(&mut self, pid: u32, said: Said, now: Instant) {
         match &mut self.life {
             Some(life) if life.pid == pid => life.said = said,
@@ -70,7 +72,7 @@ impl Lives {
         self.judge(now);
     }
 
-    /// Its own /health answered so.
+    /// Records the result of probing NimsForest's own `/health`.
     pub fn heard(&mut self, pid: u32, answer: Result<(), String>, now: Instant) {
         if let Some(life) = self.life.as_mut().filter(|life| life.pid == pid) {
             life.answers = Some(answer);
@@ -78,7 +80,7 @@ impl Lives {
         self.judge(now);
     }
 
-    /// It is no more.
+    /// Records that the current run has exited with the cause `fault`.
     pub fn ended(&mut self, exit: Option<&LastExit>, fault: Fault, now: Instant) {
         let Some(life) = self.life.take() else { return };
         self.buried = Some(life.pid);
@@ -102,7 +104,7 @@ impl Lives {
         }
     }
 
-    /// What keeps the one that lives from being well; `None`: nothing.
+    /// Returns why the current run is not ready. Returns `None` if it is ready or NimsForest is not running.
     pub fn lacks(&self, now: Instant) -> Option<Fault> {
         let life = self.life.as_ref()?;
         let why = life.lacks().or_else(|| {
@@ -115,7 +117,8 @@ impl Lives {
         Some(fault.withhold("NimsForest runs, and its application is not ready"))
     }
 
-    /// When the next one may be started: at once after the first failure in a row, then later and later.
+    /// Returns the earliest time for the next start, or `None` for no delay. The first failure causes no delay, and
+    /// further ones back off exponentially.
     pub fn due(&self) -> Option<Instant> {
         let doubled = 2_u32.checked_pow(self.failures.checked_sub(2)?).unwrap_or(u32::MAX);
         let (at, _) = self.last.as_ref()?;
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_is_who_says_so_and_answers() {
+    fn run_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
         let (mut lives, now) = (Lives::default(), Instant::now());
         lives.lives(7, Said::default(), now);
         assert!(lives.lacks(now).is_some_and(|fault| fault.message.contains("not fully operational")));
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_killed_comes_back_at_once_and_who_fails_waits_longer_and_longer() {
+    fn restart_is_immediate_after_a_kill_and_backs_off_after_failures() {
         let (mut lives, mut now) = (Lives::default(), Instant::now());
         for _ in 0..20 {
             lives.lives(7, Said { operational: true, ..Said::default() }, now);
@@ -191,7 +194,8 @@ mod tests {
             waits.push(lives.due().map_or(0, |due| (due - now).as_secs()));
         }
         assert_eq!(waits, [0, 1, 2, 4, 8, 16, 32, 60, 60]);
-        // A loop is not believed at its first word, and forgotten once it is over.
+        // After a crash loop, a run counts as ready only after a delay. The failures are forgotten once it stays
+        // healthy.
         lives.lives(10, Said { operational: true, ..Said::default() }, now);
         assert!(lives.lacks(now).is_some());
         now += CALM;

@@ -1,7 +1,7 @@
-//! What is known of this node and its forest: plain data, and pure functions of it.
+//! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! The driver alone keeps [`Seen`] and publishes a [`Snapshot`]; everybody else gets them by value. What is here knows
-//! nobody who looks, decides or acts.
+//! Only the reconciler updates [`Seen`] and publishes a [`Snapshot`]. All other code gets copies. This module does not
+//! depend on the code that probes, decides or applies.
 
 mod acts;
 mod ailment;

@@ -1,4 +1,4 @@
-//! What one look saw, at the engine and at the peers.
+//! The result of one probe of the engine and the peers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,36 +13,37 @@ use crate::jetstream::signs::{Signs, Sound};
 use crate::node::verdict::{jetstream_check, nats_check};
 use crate::node::{Peer, View};
 
-/// How long one look may take: five questions after each other, each of which is answered just in time.
+/// Maximum duration of a probe: five sequential requests that each take almost their full timeout.
 pub const LONGEST_LOOK: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub struct Observation {
-    /// The engine's process when the look began.
+    /// Pid of the engine when the probe began.
     pub pid: Option<u32>,
     pub engine: Option<EngineObservation>,
-    /// The witness's process, if it runs here, and what is seen of it.
+    /// Pid and liveness of the witness, if it runs on this node.
     pub witness: Option<(u32, Signs)>,
     pub peers: Vec<Peer>,
-    /// What NimsForest's own /health answered, where it has one.
+    /// Result of NimsForest's own `/health`, if it has one.
     pub application: Option<Result<(), String>>,
     pub view: View,
-    /// What JetStream holds here.
+    /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamReport>>,
-    /// Why clients are not let in where they come, though the engine takes them.
+    /// The reason why the proxy cannot accept clients although the engine can.
     pub shut: Option<Arc<str>>,
-    /// When the look ended.
+    /// Time at which the probe finished.
     pub at: Instant,
 }
 
 impl Observation {
-    /// The server's version, if it told it.
+    /// Returns the version from `/varz`, if the expected server responded.
     pub fn version(&self) -> Option<String> {
         let varz = self.engine.as_ref()?.varz.as_ref().ok()?;
         (varz.server_name == self.engine.as_ref()?.node.as_str()).then(|| varz.version.clone())
     }
 
-    /// What our server has to do, as far as it told.
+    /// Returns the CPU, memory and connection figures from `/varz`. They are empty unless the expected server
+    /// responded.
     pub fn load(&self) -> Load {
         let engine = self.engine.as_ref();
         let told = engine.and_then(|engine| engine.varz.as_ref().ok().map(|varz| (engine, varz)));
@@ -56,14 +57,14 @@ impl Observation {
         }
     }
 
-    /// Where our server takes clients, as it says itself.
+    /// Returns the client port that the expected server reports.
     pub fn client_port(&self) -> Option<u16> {
         let engine = self.engine.as_ref()?;
         let varz = engine.varz.as_ref().ok().filter(|varz| varz.server_name == engine.node.as_str())?;
         (varz.port != 0).then_some(varz.port)
     }
 
-    /// The same with the address, as it is reached from here.
+    /// Returns the address at which local clients can reach the server.
     pub fn client_at(&self) -> Option<SocketAddr> {
         let (port, engine) = (self.client_port()?, self.engine.as_ref()?);
         let host = engine.varz.as_ref().ok()?.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -75,55 +76,56 @@ impl Observation {
         engine.is_some_and(|engine| jetstream_check(engine).reason.is_none())
     }
 
-    /// Does the server take clients and follow a meta leader elsewhere, whom none of its clients can ask anything?
+    /// Returns whether the server accepts clients and follows a remote meta leader, but JetStream API requests fail.
     pub fn is_deaf(&self) -> bool {
         let Some(engine) = &self.engine else { return false };
         let elsewhere = self.view.own_leader.as_ref().is_some_and(|leader| leader != engine.node.as_str());
         elsewhere && engine.round_trip.is_ok() && engine.api.is_err()
     }
 
-    /// Is there a node whose cluster port answers, and no route to it?
+    /// Returns whether a route is missing to a peer whose cluster port is reachable.
     pub fn lacks_a_route(&self) -> bool {
         self.engine.as_ref().is_some_and(|engine| engine.routez.is_ok())
             && self.peers.iter().any(|peer| peer.tcp && !peer.route)
     }
 
-    /// Does the server lack what it could have: JetStream's answers, or a route to who is there?
+    /// Returns whether the JetStream API is unreachable despite a meta leader, or a route to a reachable peer is
+    /// missing.
     pub fn lacks_anything(&self) -> bool {
         self.is_deaf() || self.lacks_a_route()
     }
 
-    /// Does the engine answer as it should?
+    /// Returns whether the `nats:server` check passes.
     pub fn engine_is_well(&self) -> bool {
         let engine = self.engine.as_ref();
         engine.is_some_and(|engine| nats_check(engine).reason.is_none())
     }
 }
 
-/// To a tenth.
+/// Converts bytes to MiB, rounded to one decimal place.
 #[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]
 fn megabytes(bytes: u64) -> f64 {
     (bytes as f64 / 1_048_576.0 * 10.0).round() / 10.0
 }
 
-/// All answers of one look.
+/// The responses from one probe of the engine.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EngineObservation {
-    /// The server_name that was expected.
+    /// The expected `server_name`.
     pub node: NodeId,
     pub varz: Result<Varz, Unanswered>,
     pub healthz: Result<Healthz, Unanswered>,
     pub jsz: Result<Jsz, Unanswered>,
     pub routez: Result<Routez, Unanswered>,
     pub round_trip: Result<RoundTrip, Unanswered>,
-    /// JetStream's API, asked by that client.
+    /// Result of a JetStream API request over the same client connection.
     pub api: Result<(), Unanswered>,
-    /// Does anything come from its ports?
+    /// Whether the engine's ports respond at all.
     pub sound: Sound,
 }
 
 impl EngineObservation {
-    /// What it tells of whether the engine is of any use.
+    /// Returns the liveness signals that the watchdog evaluates.
     pub fn signs(&self) -> Signs {
         let answers = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
         let jetstream = answers.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));

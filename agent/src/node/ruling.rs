@@ -1,33 +1,34 @@
-//! Which node runs NimsForest, as far as this one is told.
+//! The desired NimsForest role of this node, as published by the failover controller.
 
 use tokio::sync::watch;
 
-/// Whether this node runs NimsForest, as its keeper ([`crate::nimsforest`]) tells the engine's step.
+/// Whether this node should run NimsForest. The failover controller ([`crate::nimsforest`]) sets it, and the engine
+/// step reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Ruling {
-    /// Nobody has looked yet: what runs goes on, and NimsForest is not started.
+    /// Not determined yet. The running process continues, and NimsForest is not started.
     #[default]
     Unknown,
-    /// There is no claim, for the forest never had three nodes: the node runs it that founded the forest.
+    /// There is no lease, because the forest has never had three nodes. The founder runs NimsForest.
     Founder,
-    /// Another does.
+    /// This node should run the standby server.
     StandsBy,
-    /// It is to run here, and something is to be done first.
+    /// NimsForest should run here, but the preparations are not finished.
     Prepares,
-    /// It does, or takes the place of the server that is this process now.
+    /// NimsForest is running here, or should replace the standby server with this pid.
     Runs(u32),
 }
 
-/// What the keeper tells.
+/// State that the failover controller publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Told {
-    /// Whether NimsForest runs here.
+    /// The desired role of this node.
     pub ruling: Ruling,
-    /// Of its streams those that one node alone has, though there are others, each with that node.
+    /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
     pub single: Vec<(String, String)>,
 }
 
-/// What it told last.
+/// Receiver of the failover controller's latest state.
 #[derive(Debug, Clone)]
 pub struct Rulings(pub watch::Receiver<Told>);
 
@@ -38,7 +39,7 @@ impl Default for Rulings {
 }
 
 impl Rulings {
-    /// Whether NimsForest runs here.
+    /// Returns the latest desired role.
     #[must_use]
     pub fn latest(&self) -> Ruling {
         self.0.borrow().ruling

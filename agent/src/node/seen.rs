@@ -1,4 +1,5 @@
-//! What is known of the world: learned by looks, kept by the driver alone, handed to every step by value.
+//! The observed state of the node and its forest. Checks and probes supply it, only the reconciler updates it, and
+//! every step gets a copy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,95 +18,98 @@ use crate::node::{Ailment, Lives, Observation, Ruling, Rulings, Turns, View};
 use crate::settings::{EngineKind, Settings};
 use crate::share::ShareDir;
 
-/// So many names of servers are kept in mind: others write how many witnesses there have been.
+/// Limit on the number of witness names to generate, because the witness count is written by other nodes.
 const MOST_NAMES: usize = 10_000;
-/// A server dials again after a second: looks that come sooner tell nothing new of a route that is missing.
+/// Minimum interval between probes that count towards a missing route. A server redials only once a second.
 const REDIAL: Duration = Duration::from_millis(900);
 
-/// What the steps know of each other. A clone is cheap.
+/// The observed state that all steps share. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
     /// The node's address.
     pub address: Option<Address>,
-    /// From which others it may send.
+    /// Other source addresses from which the node may connect.
     pub sends_from: Arc<[Address]>,
-    /// The directory of the share, verified.
+    /// The verified share directory.
     pub dir: Option<Arc<ShareDir>>,
-    /// How long the share took to answer; `None` where no share is configured.
+    /// Response time of the share, or `None` if no share is configured.
     pub share_latency: Option<Duration>,
-    /// The last good registry, read now or kept from an earlier life.
+    /// The last valid registry, read from the share or cached by a previous run.
     pub registry: Option<Arc<LastRead>>,
-    /// The forest's secrets, read now or kept from an earlier life.
+    /// The forest's secrets, read from the share or cached by a previous run.
     pub secrets: Option<Arc<SecretsRead>>,
-    /// The engine's process.
+    /// State of the engine process.
     pub engine: ChildView,
-    /// What that process is: on a node of NimsForest's a nats-server stands in its place at times.
+    /// Pid and kind of the engine process. A NimsForest node sometimes runs a standby server instead.
     pub runs: Option<(u32, EngineKind)>,
-    /// Whether this node is to run it, where there is a claim.
+    /// Desired NimsForest role, from the failover controller.
     pub rulings: Rulings,
-    /// NimsForest's lives here.
+    /// Run history of NimsForest on this node.
     pub lives: Lives,
-    /// The witness's process.
+    /// State of the witness process.
     pub witness: ChildView,
-    /// The process that takes clients from outside.
+    /// State of the ingress server process.
     pub front: ChildView,
-    /// Where it does, once it does.
+    /// Endpoint for external clients, once the ingress server accepts them.
     pub outside: Option<Outside>,
-    /// By which certificate this node is known.
+    /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
-    /// Why the engine's process is to be replaced, if so.
+    /// The engine's hang, if the watchdog has detected one.
     pub ailing: Option<Ailment>,
-    /// The same of the witness's.
+    /// The witness's hang, if the watchdog has detected one.
     pub witness_ailing: Option<Ailment>,
-    /// What the servers last told of the cluster.
+    /// The cluster as the servers last reported it.
     pub view: Arc<View>,
-    /// Since when the engine's process is looked at, while it has not known a meta leader yet.
+    /// Pid of an engine that has not had a meta leader yet, and the time of its first probe.
     pub leaderless: Option<(u32, Instant)>,
-    /// The process that has known one.
+    /// Pid of the last engine process that has had a meta leader.
     pub led: Option<u32>,
-    /// Whose turn it is to join, as it was watched.
+    /// Join slots as observed by this node.
     pub turns: Turns,
-    /// In how many looks in a row the engine was deaf to the meta leader.
+    /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
     pub deaf_looks: u32,
-    /// In how many looks in a row the engine had no route to a node whose cluster port answers, and when the last was that counted.
+    /// Number of consecutive probes in which a route to a reachable peer was missing, and the time of the last one
+    /// counted.
     pub routeless: Option<(u32, Instant)>,
-    /// Does this node's server have a route to every other node's?
+    /// Whether this node's server has a route to every peer.
     pub routed: bool,
-    /// How far the engine has carried out a rotation of credentials.
+    /// Stage of the credential rotation that the engine has applied.
     pub engine_carried: Option<Progress>,
-    /// And the witness, or that there is none.
+    /// Stage of the credential rotation that the witness has applied. It is also set if there is no witness.
     pub witness_carried: Option<Progress>,
-    /// And the front, or that there is none.
+    /// Stage of the credential rotation that the ingress server has applied. It is also set if there is no ingress
+    /// server.
     pub front_carried: Option<Progress>,
     /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
     pub encrypts: Option<bool>,
-    /// Corrupt copies of the registry that lie beside it.
+    /// Names of the quarantined corrupt registry files next to the registry.
     pub corrupt_copies: Arc<[String]>,
-    /// Which file the engine's executable is.
+    /// File identity of the engine binary.
     pub binary: Option<FileIdentity>,
-    /// How many firewall rules of ours stand; `None` where none are wanted, or nobody could look.
+    /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
+    /// read.
     pub firewall_rules: Option<u64>,
-    /// Where the engine takes clients, as it says itself: NimsForest chooses that port.
+    /// Client port that the engine reports. NimsForest picks it at random.
     pub client_port: Option<u16>,
-    /// Since when this node is taken out on purpose.
+    /// Time at which this node was removed on purpose.
     pub removed: Option<Arc<str>>,
-    /// Nothing has happened here for long: it is looked at more seldom.
+    /// Whether the node is idle and is therefore polled less often.
     pub at_rest: bool,
 }
 
-/// A registry that could be parsed.
+/// A successfully parsed registry.
 #[derive(Debug, Clone)]
 pub struct LastRead {
-    /// Its content.
+    /// The registry's contents.
     pub registry: Registry,
-    /// When it was read from the share; `None`: it is the copy kept in state_dir.
+    /// Time at which it was read from the share, or `None` for the cached copy in `state_dir`.
     pub at: Option<Instant>,
-    /// Who the forest's nodes are by it, worked out once: it is asked for many times a second.
+    /// The peer set derived from it, cached because it is needed many times a second.
     followed: Arc<Followed>,
 }
 
 impl LastRead {
-    /// What this node read.
+    /// Wraps `registry` and derives this node's peer set from it.
     #[must_use]
     pub fn new(settings: &Settings, registry: Registry, at: Option<Instant>) -> Self {
         let followed = Arc::new(registry.followed(&settings.forest, &settings.node));
@@ -113,25 +117,25 @@ impl LastRead {
     }
 }
 
-/// Secrets that could be read; a founding is recorded in them.
+/// Successfully read secrets, which also hold the cluster's bootstrap record.
 #[derive(Debug, Clone)]
 pub struct SecretsRead {
-    /// Their content.
+    /// The contents of the secrets file.
     pub secrets: Secrets,
-    /// When they were read from the share; `None`: they are the copy kept in state_dir.
+    /// Time at which they were read from the share, or `None` for the cached copy in `state_dir`.
     pub at: Option<Instant>,
-    /// Does the copy in state_dir say the same?
+    /// Whether the cached copy in `state_dir` is up to date.
     pub kept: bool,
 }
 
-/// A child's process, as far as steps need to know.
+/// The part of a child process's status that steps need.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChildView {
-    /// While it lives and nobody asked it to end.
+    /// Pid of the process while it is running and has not been asked to stop.
     pub pid: Option<u32>,
-    /// It lives, or will by itself.
+    /// Whether the process is running or its supervisor will start it.
     pub active: bool,
-    /// It was asked to end, and has.
+    /// Whether the process has stopped on request.
     pub stopped: bool,
 }
 
@@ -143,64 +147,65 @@ impl From<&ChildStatus> for ChildView {
     }
 }
 
-/// Which child.
+/// Identifies a child process of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildName {
     /// The engine.
     Engine,
     /// The witness.
     Witness,
-    /// The companion.
+    /// The admin server.
     Companion,
-    /// The front.
+    /// The ingress server.
     Front,
 }
 
-/// Where steps say what they want of the children.
+/// Channel on which steps send the desired state of a child process.
 pub type Wants = mpsc::UnboundedSender<(ChildName, Want)>;
 
-/// Where a node is, as others see it.
+/// The addresses under which peers see a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// The address that it gives to them.
+    /// The address that the node advertises.
     pub address: Address,
-    /// From which others it may send, those first that matter most.
+    /// Other source addresses from which it may connect, most important first.
     pub sends_from: Arc<[Address]>,
 }
 
-/// One thing learned.
+/// An update to the observed state, produced by a step's check.
 #[derive(Debug, Clone)]
 pub enum Fact {
-    /// The node's address, and from which others it may send.
+    /// The node's advertised address and its other source addresses.
     Address(Place),
-    /// The share's directory, and its latency where there is a share.
+    /// The share directory, and its latency if a share is configured.
     Dir(Arc<ShareDir>, Option<Duration>),
-    /// The share's directory is not to be used.
+    /// The share directory must not be used.
     NoDir,
-    /// A good registry.
+    /// A valid registry.
     Registry(Arc<LastRead>),
-    /// Good secrets.
+    /// Valid secrets.
     Secrets(Arc<SecretsRead>),
-    /// The corrupt copies that lie there now.
+    /// Names of the quarantined corrupt registry files that currently exist.
     CorruptCopies(Vec<String>),
-    /// Which file the engine's executable is now.
+    /// Current file identity of the engine binary.
     Binary(FileIdentity),
-    /// How many firewall rules of ours stand.
+    /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
     /// Whether the engine's routes use TLS, or `None` if no engine is running.
     Encrypts(Option<bool>),
-    /// Where clients from outside get in.
+    /// Endpoint for external clients.
     Outside(Option<Outside>),
-    /// By which certificate this node is known.
+    /// Details of this node's certificate.
     Certificate(Option<CertificateReport>),
-    /// How far a child has carried out a rotation of credentials.
+    /// Stage of the credential rotation that a child process has applied.
     Carried(ChildName, Option<Progress>),
-    /// Taken out on purpose, or no more.
+    /// Time at which the node was removed on purpose, or `None` if it is not removed.
     Removed(Option<String>),
 }
 
 impl Seen {
-    /// Takes in what an observation told; `true`: it is news to the steps.
+    /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the steps must
+    /// see.
     pub(crate) fn observed(&mut self, observation: &Observation) -> bool {
         let reached = |node: &str| observation.peers.iter().any(|peer| peer.node == node && peer.tcp);
         let joining = self.joining().iter().map(|turn| (turn.node.clone(), reached(&turn.node)));
@@ -227,7 +232,8 @@ impl Seen {
         news
     }
 
-    /// Does the engine's process run a nats-server of ours, by a configuration that the agent writes?
+    /// Returns whether the engine process is a nats-server, whose config the agent writes. That includes a standby
+    /// server.
     #[must_use]
     pub fn runs_server(&self, settings: &Settings) -> bool {
         let is_server = |(pid, kind)| self.engine.pid == Some(pid) && kind == EngineKind::NatsServer;
@@ -237,7 +243,7 @@ impl Seen {
         }
     }
 
-    /// Is this the node that runs NimsForest? The others stand by.
+    /// Returns whether this is the active NimsForest node, as opposed to a standby node.
     #[must_use]
     pub fn is_active(&self, settings: &Settings) -> bool {
         let record = self.record();
@@ -250,19 +256,19 @@ impl Seen {
             }
     }
 
-    /// The founding, by the secrets as they were read last.
+    /// Returns the cluster's bootstrap record from the secrets that were last read.
     #[must_use]
     pub fn record(&self) -> Option<&Record> {
         self.secrets.as_ref()?.secrets.record()
     }
 
-    /// Who the forest's nodes are, by the last good registry.
+    /// Returns the peer set from the last valid registry.
     #[must_use]
     pub fn followed(&self) -> Arc<Followed> {
         self.registry.as_ref().map(|read| Arc::clone(&read.followed)).unwrap_or_default()
     }
 
-    /// Where the servers that the meta leader calls current are monitored, the one here among them.
+    /// Returns the monitoring addresses of the local server and of all peers that the meta leader reports as current.
     #[must_use]
     pub fn monitors(&self, settings: &Settings) -> Vec<SocketAddr> {
         let group = self.view.group.as_ref();
@@ -272,13 +278,13 @@ impl Seen {
         others.chain([settings.listen.monitor]).collect()
     }
 
-    /// Where this node is, once that is known.
+    /// Returns this node's addresses, once they are known.
     #[must_use]
     pub fn place(&self) -> Option<Place> {
         Some(Place { address: self.address?, sends_from: Arc::clone(&self.sends_from) })
     }
 
-    /// The names of all servers that this forest may have had.
+    /// Returns the names of all servers that this forest may have had, including witnesses.
     fn servers(&self) -> BTreeSet<String> {
         let Some(secrets) = self.secrets.as_ref().map(|read| &read.secrets) else { return BTreeSet::new() };
         let record = secrets.record();
@@ -293,19 +299,20 @@ impl Seen {
         names
     }
 
-    /// Whose turn it is to join, by the secrets as they were read last.
+    /// Returns the join slots from the secrets that were last read.
     pub(crate) fn joining(&self) -> &[Turn] {
         let record = self.record();
         record.map_or(&[], |record| &record.joining)
     }
 
-    /// How far the rotation of credentials is, by the secrets as they were read last.
+    /// Returns the stage of the credential rotation from the secrets that were last read.
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
         Some(self.record()?.progress())
     }
 
-    /// How far this node has carried it out: its servers, and the copy that it keeps.
+    /// Returns the current stage of the credential rotation if all of this node's servers and its cached secrets have
+    /// reached it.
     #[must_use]
     pub fn carried(&self) -> Option<Progress> {
         let progress = self.progress().filter(|_| self.secrets.as_ref().is_some_and(|read| read.kept));
@@ -313,7 +320,7 @@ impl Seen {
         progress.filter(|_| carried.iter().all(|carried| *carried == progress))
     }
 
-    /// Takes a fact in.
+    /// Applies a fact to the observed state.
     pub fn learn(&mut self, fact: Fact) {
         match fact {
             Fact::Address(place) => {

@@ -1,4 +1,4 @@
-//! What the driver publishes: everything that /health says, as it was when it was last looked at.
+//! The snapshot that the reconciler publishes. It holds the latest known value of everything that `/health` reports.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,98 +15,98 @@ use forest_core::secrets::Progress;
 use crate::fault::Fault;
 use crate::node::{Acts, Events, Hour};
 
-/// One published state of the node. Cheap to clone: what is large is shared.
+/// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub forest: ForestId,
     pub node: NodeId,
-    /// Tells this agent from another with the same id.
+    /// Id that distinguishes this agent from another one with the same node id.
     pub instance: Arc<str>,
-    /// When this agent began.
+    /// Start time of this agent.
     pub started: Instant,
-    /// How often things are looked at; what is older than three of these is stale.
+    /// The poll interval. A result older than three intervals is stale.
     pub interval: Duration,
-    /// When the driver last made progress.
+    /// Time at which the reconciler last made progress.
     pub beat: Instant,
     pub address: Option<Address>,
-    /// The step the node is at, or `ready`.
+    /// Name of the node's current step, or `ready`.
     pub step: &'static str,
     pub engine: EngineView,
-    /// What this node is to NimsForest.
+    /// This node's NimsForest role.
     pub role: Role,
-    /// Where clients are to be forwarded; `None`: the engine listens for them itself, or there is none.
+    /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
     pub onward: Option<Onward>,
-    /// The seven checks.
+    /// Results of the seven health checks.
     pub findings: Findings,
-    /// Addresses of the peers, who may see more than strangers.
+    /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
     /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
     pub encrypted: Option<bool>,
-    /// Who leads the meta group.
+    /// Name of the meta leader.
     pub leader: Option<String>,
-    /// Did this node found it?
+    /// Whether this node bootstrapped the cluster.
     pub founder: bool,
-    /// Does the witness run here?
+    /// Whether the witness runs on this node.
     pub witness: bool,
-    /// What JetStream holds here.
+    /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamReport>>,
-    /// By which certificate this node is known.
+    /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
-    /// How long such a one is good for.
+    /// Configured lifetime of a certificate.
     pub certificate_lifetime: Duration,
-    /// Where clients from outside get in.
+    /// Endpoint for external clients.
     pub outside: Option<Outside>,
-    /// How far this node has carried out a rotation of credentials; `None`: not so far as the secrets say.
+    /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
     pub rotation: Option<Progress>,
-    /// The last state changes.
+    /// Recent state changes.
     pub events: Events,
-    /// What was done so far.
+    /// Statistics of the applies so far.
     pub acts: Acts,
 }
 
-/// Where clients go on to.
+/// Target to which the proxy relays clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Onward {
-    /// The process that takes them.
+    /// Pid of the process that accepts the clients.
     pub pid: u32,
     pub at: SocketAddr,
 }
 
-/// The engine as /health shows it.
+/// Engine details for `/health`.
 #[derive(Debug, Clone, Default)]
 pub struct EngineView {
     /// `nats-server` or `nimsforest`.
     pub kind: &'static str,
-    /// Told by its monitoring port.
+    /// Server version, as reported on the monitoring port.
     pub version: Option<String>,
     pub pid: Option<u32>,
-    /// Starts after the first.
+    /// Number of starts after the first.
     pub restarts: u64,
     pub last_exit: Option<LastExit>,
     pub log_tail: Arc<[String]>,
-    /// What it has to do, as it told last.
+    /// The load that the engine last reported.
     pub load: Load,
-    /// The same of the last hour.
+    /// CPU history of the last hour.
     pub hour: Hour,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Finding {
-    /// How it went.
+    /// Outcome of the check.
     pub status: Status,
     pub reason: Option<Reason>,
-    /// A sentence for a person.
+    /// Message for the operator.
     pub output: String,
-    /// The same for strangers; empty where all is well.
+    /// Message for untrusted callers. It is empty if the check passes.
     pub public: String,
-    /// Not well, and the agent is about to put it right.
+    /// Whether the check does not pass but the agent is about to fix the cause.
     pub under_way: bool,
     pub observed: Observed,
-    /// When; `None`: never looked at.
+    /// Time of the check, or `None` if it has never run.
     pub at: Option<Instant>,
-    /// Of `peers:reachable` alone.
+    /// Details of each peer, set only for `peers:reachable`.
     pub peers: Option<Vec<Peer>>,
-    /// Of `nats:jetstream` alone: members that the leader has lost sight of.
+    /// Members that the meta leader reports as not current, set only for `nats:jetstream`.
     pub not_current: Vec<String>,
 }
 
@@ -117,27 +117,28 @@ pub enum Observed {
     Nothing,
     Count(u64),
     Millis(f64),
-    /// Seconds since then, counted when somebody asks.
+    /// A point in time, reported as the seconds elapsed at the time of the request.
     Since(Instant),
 }
 
-/// One peer, with nothing left out.
+/// Probe result for one peer, unredacted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub node: String,
     pub address: String,
-    /// TCP to its cluster port.
+    /// Whether the peer's cluster port is reachable.
     pub tcp: bool,
     pub route: bool,
-    /// How long a sign takes on that route, there and back.
+    /// Round-trip time of the route.
     pub rtt: Option<Duration>,
-    /// What failed; names no address.
+    /// Description of the failure. It contains no address.
     pub error: Option<String>,
-    /// It does not let this node in, which it sees come from this address: none that this node's entry names.
+    /// The source address that the peer sees for this node, if the peer rejects it because it is not in this node's
+    /// registry entry.
     pub sees: Option<IpAddr>,
 }
 
-/// The seven checks.
+/// Results of the seven health checks.
 pub type Findings = PerCheck<Finding>;
 
 impl Finding {
@@ -155,13 +156,13 @@ impl Finding {
         }
     }
 
-    /// Not well: `status` and the fault that says why.
+    /// Returns a result with `status` for a check that does not pass because of `fault`.
     pub fn of(status: Status, fault: &Fault, observed: Observed, at: Instant) -> Self {
         Self {
             status,
             reason: Some(fault.reason),
             output: format!("{}; {}", fault.message, fault.remedy()),
-            // What helps with this very one may name a path too.
+            // Use the generic remedy, because a specific one may also contain a path.
             public: format!("{}; {}", fault.for_strangers(), fault.reason.remedy()),
             under_way: false,
             observed,
@@ -171,12 +172,12 @@ impl Finding {
         }
     }
 
-    /// The same finding where the agent is about to put it right.
+    /// Marks the problem as one that the agent is about to fix.
     pub fn under_way(self) -> Self {
         Self { under_way: true, ..self }
     }
 
-    /// Not looked at yet: `fail`, reason `starting`.
+    /// Returns the result of a check that has not run yet: `fail` with the reason `starting`.
     pub fn starting() -> Self {
         Self {
             status: Status::Fail,
@@ -191,7 +192,7 @@ impl Finding {
         }
     }
 
-    /// The same finding where no more than a warning is due.
+    /// Caps the status at `warn`.
     pub fn at_most_warn(mut self) -> Self {
         self.status = self.status.min(Status::Warn);
         self

@@ -1,17 +1,17 @@
-//! Whose turn it is to join the group on an empty store, as this node has watched it, and who has had it long enough.
-//! Pure.
+//! Tracks join slots and detects expired ones. A join slot allows a node with an empty store to join the meta group.
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// A node that cannot be reached for so long loses its turn.
+/// Time after which an unreachable node loses its join slot.
 const OUT_OF_REACH: Duration = Duration::from_secs(30);
 
-/// So long one node has its turn at the most: one that runs and never joins, or whose agent died with its turn not
-/// ended, must not keep all others out. A join takes seconds, or longer on a busy host.
+/// Maximum lifetime of a join slot. A node that runs but never joins, or whose agent died before releasing the slot,
+/// must not block all others. A join takes seconds, or longer on a busy host.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// The turns that are watched.
+/// The join slots that this node has observed, by node name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Turns(BTreeMap<String, Watched>);
 
@@ -22,7 +22,7 @@ struct Watched {
 }
 
 impl Turns {
-    /// What these come to when at `now` it is the turn of `joining`, each of which is reached or not.
+    /// Returns the updated state, given the slot holders at `now` and whether each is reachable.
     #[must_use]
     pub fn seen(&self, joining: impl Iterator<Item = (String, bool)>, now: Instant) -> Self {
         let watched = |(node, is_reached): (String, bool)| {
@@ -34,7 +34,7 @@ impl Turns {
         Self(joining.map(watched).collect())
     }
 
-    /// From whom others may take it.
+    /// Returns the nodes whose slots have expired and may be taken by others.
     #[must_use]
     pub fn stale(&self, now: Instant) -> BTreeSet<String> {
         let for_so_long = |since: Instant, limit| now.saturating_duration_since(since) >= limit;
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn one_goes_stale_out_of_reach_or_in_the_end_and_each_begins_anew() {
+    fn join_slot_expires_when_its_node_is_unreachable_or_holds_it_too_long() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let is_stale = |turns: &Turns, seconds| turns.stale(at(seconds)).contains("n2");

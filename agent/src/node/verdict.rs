@@ -1,4 +1,4 @@
-//! What an observation of the engine means: the checks `nats:server` and `nats:jetstream`. Pure.
+//! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
 use forest_core::health::Status;
 use forest_core::reason::Reason;
@@ -11,11 +11,11 @@ use crate::node::EngineObservation;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Verdict {
     pub status: Status,
-    /// Why, where it is not `pass`.
+    /// Reason code, unless the status is `pass`.
     pub reason: Option<Reason>,
-    /// What was measured; `null` where there is nothing to measure.
+    /// The measured value, or `null` if there is none.
     pub value: Value,
-    /// A sentence for a person.
+    /// Message for the operator.
     pub text: String,
 }
 
@@ -29,7 +29,8 @@ impl Verdict {
     }
 }
 
-/// `nats:server`: does our server answer, to its monitor and to a client? Value: the round trip in ms.
+/// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
+/// round-trip time in milliseconds.
 pub fn nats_check(seen: &EngineObservation) -> Verdict {
     let (health, varz) = match (&seen.healthz, &seen.varz) {
         (Ok(health), _) if health.is_starting() => return unhealthy(health),
@@ -66,14 +67,15 @@ fn unhealthy(health: &Healthz) -> Verdict {
     Verdict::fail(Reason::NatsUnhealthy, text)
 }
 
-/// `nats:jetstream`: can streams be used? Value: the size of the meta group, `null` on a standalone server.
+/// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or `null` on a
+/// standalone server.
 pub fn jetstream_check(seen: &EngineObservation) -> Verdict {
     let jsz = match &seen.jsz {
         Ok(jsz) => jsz,
         Err(err) => return Verdict::fail(Reason::JetstreamNoAnswer, err.to_string()),
     };
     if jsz.disabled {
-        // Its monitoring port answers before JetStream has begun.
+        // The monitoring port responds before JetStream has started.
         if let Some(health) = seen.healthz.as_ref().ok().filter(|health| health.is_starting()) {
             return unhealthy(health);
         }
@@ -147,7 +149,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_well_standalone_server_passes_both() {
+    fn healthy_standalone_server_passes_both_checks() {
         let server = nats_check(&well());
         assert_eq!((server.status, server.value), (Status::Pass, Value::from(1.5)));
         let jetstream = jetstream_check(&well());
@@ -156,7 +158,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_meta_group_is_the_value() {
+    fn jetstream_check_value_is_the_meta_group_size() {
         let seen = ill(|seen| {
             seen.jsz.as_mut().unwrap().meta_cluster =
                 Some(MetaCluster { leader: "n2".to_owned(), cluster_size: 3, replicas: Vec::new() });
@@ -190,7 +192,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_listen_yet_is_unhealthy_rather_than_gone() {
+    fn server_that_is_not_listening_yet_is_unhealthy_rather_than_unreachable() {
         let seen = ill(|seen| {
             seen.varz = Err(unanswered());
             seen.healthz = Ok(Healthz {

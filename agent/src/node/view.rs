@@ -1,4 +1,4 @@
-//! What the servers tell of the cluster, and where they are asked.
+//! The cluster as the servers report it, and the endpoint for system account requests.
 
 use std::net::SocketAddr;
 
@@ -12,45 +12,46 @@ use crate::jetstream::sys::Group;
 use crate::node::Seen;
 use crate::settings::{EngineKind, Settings};
 
-/// The cluster as one look saw it.
+/// The state of the cluster in one probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    /// The engine that answered as ours, by its pid.
+    /// Pid of the engine, if the expected server responded.
     pub answers: Option<u32>,
-    /// Its version.
+    /// Version of the local server.
     pub version: Option<Version>,
-    /// When it last read its configuration.
+    /// Time at which the local server last loaded its configuration.
     pub loaded: Option<Timestamp>,
-    /// The name of its cluster; empty where it is in none.
+    /// Cluster name of the local server, or empty if it is standalone.
     pub cluster: String,
-    /// The meta leader that our own server reports.
+    /// The meta leader that the local server reports.
     pub own_leader: Option<String>,
-    /// How much our own server may store, as it says itself; `None` while its JetStream is disabled.
+    /// JetStream limits that the local server reports, or `None` while its JetStream is disabled.
     pub limits: Option<Limits>,
-    /// How many voters our own server knows of.
+    /// Size of the meta group, as reported by the local server.
     pub size: u64,
-    /// Another node, and the leader that it reports. Asked only while our own server reports none.
+    /// A peer and the meta leader that it reports. Peers are queried only while the local server reports no leader.
     pub member: Option<(String, String)>,
-    /// The group, by its leader's word.
+    /// The meta group, as reported by its leader.
     pub group: Option<Group>,
-    /// Streams with a replica on the witness here; asked only beside NimsForest, which may place them there.
+    /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
+    /// there.
     pub strays: Vec<Stray>,
 }
 
-/// Where the system account can be asked, and as whom.
+/// Endpoint and credentials for system account requests.
 #[derive(Debug, Clone)]
 pub struct SysAt {
-    /// A client port.
+    /// Client address of the server to query.
     pub at: SocketAddr,
-    /// Who asks.
+    /// Credentials of the system account user.
     pub sys: Credentials,
-    /// The witness, where it is what is asked.
+    /// Name of the witness, if that is the server to query.
     pub witness: Option<String>,
 }
 
 impl SysAt {
-    /// At the engine; beside NimsForest, which has no such user, at the witness, if it runs here, or at the nats-server in
-    /// NimsForest's place.
+    /// Returns the endpoint to use, which is normally the engine. NimsForest has no system user, so its nodes use the
+    /// local witness or the standby server. Returns `None` if neither is available or there is no cluster record yet.
     #[must_use]
     pub fn of(settings: &Settings, seen: &Seen) -> Option<Self> {
         let record = seen.record()?;
@@ -73,8 +74,8 @@ impl SysAt {
 /// JetStream's limits, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Of memory streams.
+    /// Limit for memory-based streams.
     pub max_memory: u64,
-    /// Of file streams.
+    /// Limit for file-based streams.
     pub max_file: u64,
 }

@@ -1,5 +1,5 @@
-//! What JetStream holds here. The list of its streams costs a server more than all other questions, and is asked for less
-//! often.
+//! Probes the JetStream usage of the local server. The stream list is cached, because it costs the server more than all
+//! other probes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::jetstream::holdings;
 use crate::jetstream::monitor::{Held, Jsz, Monitor};
 use crate::node::EngineObservation;
 
-/// Between two questions for the same streams.
+/// Interval at which the stream list is refreshed while nothing changes.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// What a server told last.
+/// The cached stream list.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     streams: Vec<Held>,
-    /// When, by which process, how many there were, and who led the group.
+    /// Time of the last query, with the server's pid, stream count and meta leader at that time.
     asked: Option<(Instant, Asked)>,
 }
 
@@ -30,7 +30,8 @@ struct Asked {
 }
 
 impl Holdings {
-    /// By what the server here has just told of itself; `None`: it has no JetStream, or it is another's.
+    /// Returns the usage report for the latest probe of the local server. Returns `None` if the probe failed, JetStream
+    /// is disabled, or the server is not this node's.
     pub(super) async fn look(
         &mut self,
         monitor: &Monitor,
@@ -43,11 +44,12 @@ impl Holdings {
         let node = engine.node.as_str();
         engine.varz.as_ref().ok().filter(|varz| varz.server_name == node)?;
         let now = asked(pid, jsz);
-        // A vote takes seconds, and is waited for.
+        // Bypass the cache while a stream has no leader, because an election takes seconds and callers are waiting for
+        // it.
         let is_led = |stream: &Held| stream.group.as_ref().is_none_or(|group| !group.leader.is_empty());
         let is_known = |(at, before): &(Instant, Asked)| at.elapsed() < PAUSE && *before == now;
         if !self.asked.as_ref().is_some_and(is_known) || !self.streams.iter().all(is_led) {
-            // A server in the midst of a vote may be late with this; what was so before is told on.
+            // A server may time out during an election. In that case keep reporting the previous list.
             match monitor.holdings(at).await {
                 Ok(streams) => self.streams = streams,
                 Err(_) if self.asked.as_ref().is_some_and(|(_, before)| before.pid == pid) => {}

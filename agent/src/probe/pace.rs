@@ -1,5 +1,4 @@
-//! When the prober looks next: soon while something is under way that somebody waits for, and ever more seldom while that
-//! does not get on. Pure.
+//! Probe schedule: probes are frequent while the cluster is changing, and back off if the change takes long. Pure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,14 +7,15 @@ use forest_core::secrets::Record;
 
 use crate::node::{Observation, Seen};
 
-/// The shortest pause between two looks.
+/// The shortest interval between two probes.
 pub(super) const EAGER: Duration = Duration::from_millis(50);
-/// After so many eager looks in a row the pause is twice as long.
+/// Number of consecutive fast probes after which the interval doubles.
 const EAGER_LOOKS: u32 = 20;
-/// A look that took longer has waited for somebody, and tells nothing of how busy this machine is.
+/// Cap on the probe duration used to estimate load. A slower probe was waiting for a response, which says nothing about
+/// how busy this machine is.
 const BUSY: Duration = Duration::from_millis(100);
 
-/// What servers are about to follow: where it changes, they are looked at at once.
+/// The state that the servers are about to converge on. Any change to it triggers an immediate probe.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Agenda {
     record: Option<Record>,
@@ -29,7 +29,8 @@ impl Agenda {
         Self { record: seen.record().cloned(), nodes: seen.followed().names(), servers }
     }
 
-    /// Does anybody come or go? A node without an engine has no part in that yet, and would only fill its peers' logs by knocking.
+    /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
+    /// its probes would only fill its peers' logs.
     pub(super) fn is_under_way(&self, observation: &Observation) -> bool {
         let Some(record) = self.record.as_ref().filter(|_| observation.engine.is_some()) else {
             return false;
@@ -41,8 +42,8 @@ impl Agenda {
     }
 }
 
-/// The pause after so many eager looks in a row, the last of which `took` so long: looking takes a third of a busy machine's
-/// time at most.
+/// Returns the interval after `eager` consecutive fast probes, the last of which took `took`. Probing uses at most a
+/// third of a busy machine's time.
 pub(super) fn eager_pause(eager: u32, took: Duration) -> Duration {
     let doubled = EAGER.saturating_mul(1u32.checked_shl(eager / EAGER_LOOKS).unwrap_or(u32::MAX));
     doubled.max(took.min(BUSY) * 2)
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_starts_is_seen_within_a_twentieth_of_a_second_and_what_stays_ill_is_asked_ever_less() {
+    fn probe_interval_starts_at_50_ms_and_backs_off() {
         let pause = |eager| eager_pause(eager, Duration::ZERO);
         assert_eq!(pause(1), EAGER);
         assert_eq!(pause(EAGER_LOOKS), EAGER * 2);
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_machine_is_left_its_time() {
+    fn probe_interval_grows_with_probe_duration_up_to_a_cap() {
         assert_eq!(eager_pause(1, EAGER), EAGER * 2);
         assert_eq!(eager_pause(1, Duration::from_secs(2)), BUSY * 2);
     }

@@ -1,5 +1,5 @@
-//! Is this node a stranger to a peer that does not let it in? It is where its packets come from an address that its
-//! entry does not name: the peer is well then, and nothing there is to be mended.
+//! Detects that a peer blocks this node because the node's packets have a source address that is missing from its
+//! registry entry. In that case the peer is healthy and needs no repair.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,14 +10,14 @@ use crate::health::client;
 use crate::node::Seen;
 use crate::settings::Settings;
 
-/// This node's entry, as the peers know it too.
+/// Returns this node's registry entry, which is also what the peers know about it.
 pub(super) fn own_entry(settings: &Settings, seen: &Seen) -> Option<Entry> {
     let entries = seen.registry.as_ref()?.registry.entries(&settings.forest);
     entries.into_iter().find(|entry| entry.id == settings.node.as_str())
 }
 
-/// The address by which the peer whose agent is at `agent` sees this node, where `own` does not name it; `None`: it does,
-/// or that agent does not answer either.
+/// Returns this node's source address as observed by the agent at `agent`, if the entry `own` does not list it. Returns
+/// `None` if the entry lists it or that agent does not respond.
 pub(super) async fn seen_as(agent: SocketAddr, own: &Entry) -> Option<IpAddr> {
     let identity = client::identity(agent).await.ok()?;
     let from = identity.caller.to_canonical();
@@ -32,7 +32,8 @@ mod tests {
     use super::*;
     use crate::jetstream::monitor::install_crypto;
 
-    /// An agent that says `more` of itself, asked by a node whose entry has this `ip` and these others.
+    /// Queries a fake agent that adds `more` to its identity response, from a node whose entry has `ip` and the
+    /// addresses `others`.
     async fn asked(more: &str, ip: &str, others: &str) -> Option<String> {
         install_crypto();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -54,14 +55,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_peer_tells_how_it_sees_this_node() {
+    async fn source_address_is_reported_only_when_missing_from_the_registry_entry() {
         let caller = r#","caller":"203.0.113.9""#;
         assert_eq!(asked(caller, "fd00::1", "fd00::1,10.0.0.7").await.as_deref(), Some("203.0.113.9"));
         assert_eq!(asked(caller, "fd00::1", "fd00::1,203.0.113.9").await, None);
     }
 
     #[tokio::test]
-    async fn of_a_peer_that_does_not_answer_nothing_is_known() {
+    async fn source_address_is_unknown_when_the_peer_does_not_respond() {
         install_crypto();
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         assert_eq!(seen_as(closed, &Entry::default()).await, None);

@@ -1,4 +1,5 @@
-//! What `engine:` gives to the engine: variables, arguments, files. No message shows a value.
+//! Validates the launch options in the `engine` section: environment variables, arguments and files. Errors never show
+//! a value.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -9,14 +10,14 @@ use forest_core::yaml::{Field, Problem, Table};
 use super::value;
 use super::{EngineKind, File, Gifts};
 
-/// By which NimsForest finds all others.
+/// NimsForest's main configuration file, which references all its other files.
 pub(super) const FOREST_YAML: &str = "forest.yaml";
-/// What tells NimsForest where that is.
+/// The variable that gives NimsForest the path of forest.yaml.
 const CONFIG: &str = "FOREST_CONFIG";
-/// What nats-server is told by arguments; everything else is in its configuration, which the agent writes.
+/// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
 const OF_NATS_SERVER: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "--debug", "--trace"];
 
-/// Judges the four keys.
+/// Validates `env`, `env_file`, `secrets`, `args` and `files`.
 pub(super) fn gifts(table: &Table<'_>, kind: EngineKind) -> Result<Gifts, Problem> {
     let gifts = Gifts {
         env: table.get("env").map_or(Ok(Vec::new()), |field| env(&field))?,
@@ -40,7 +41,7 @@ fn env(field: &Field<'_>) -> Result<Vec<(String, Secret)>, Problem> {
     pairs.iter().map(|(name, value)| Ok((named(value, name)?, value.text()?.into()))).collect()
 }
 
-/// Names alone: the values are in the forest's secrets.
+/// Parses a list of variable names. Their values are in the forest's secrets.
 fn secrets(field: &Field<'_>) -> Result<Vec<String>, Problem> {
     field.list()?.iter().map(|item| named(item, item.text()?)).collect()
 }
@@ -100,7 +101,7 @@ fn files(field: &Field<'_>, kind: EngineKind) -> Result<Vec<File>, Problem> {
     }
 }
 
-/// Below the directory of the engine's files.
+/// Parses a relative path that stays inside the directory of the engine's files.
 fn relative(field: &Field<'_>) -> Result<PathBuf, Problem> {
     let path = PathBuf::from(field.text()?);
     let is_plain = |part: Component<'_>| matches!(part, Component::Normal(_));

@@ -1,4 +1,4 @@
-//! Reading agent.yaml: the one place here that touches a file, and it only reads.
+//! Loads agent.yaml. This is the only file access in the configuration module, and it only reads.
 
 use std::path::Path;
 
@@ -7,21 +7,19 @@ use forest_core::yaml::{self, ConfigError, raw};
 use super::{Settings, validate};
 
 impl Settings {
-    /// Reads and checks the file at `path`. Nothing else is looked at: neither the environment nor whether the
-    /// paths in it exist.
+    /// Reads and validates the file at `path`. It neither reads the environment nor checks that the configured paths
+    /// exist.
     ///
     /// # Errors
-    ///
-    /// If the file cannot be read, is not YAML, or holds anything that is not valid; see [`ConfigError`].
+    /// Returns [`ConfigError`] if the file cannot be read, is not YAML, or has an invalid value.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         Self::parse(&yaml::load(path)?, path)
     }
 
-    /// Checks `text`; `path` is for the messages alone.
+    /// Parses and validates `text`. `path` is used only in error messages.
     ///
     /// # Errors
-    ///
-    /// If the text is not YAML or holds anything that is not valid; see [`ConfigError`].
+    /// Returns [`ConfigError`] if the text is not YAML or has an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         raw::read(text)
             .and_then(|node| validate::settings(&node))

@@ -1,7 +1,8 @@
-//! agent.yaml: read, checked whole before anything is done, and then a value that nobody questions again.
+//! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
+//! values.
 //!
-//! Three types on the way: the text, the YAML's tree as it stands ([`forest_core::yaml::raw`]), and [`Settings`]. Nothing below main
-//! reads the environment, so `${VAR}` in a value is just that text.
+//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`Settings`]. Only `main`
+//! reads the environment, so `${VAR}` in a value is not expanded.
 
 mod gifts;
 mod load;
@@ -23,7 +24,7 @@ pub use forest_core::agent_yaml::File;
 pub use forest_core::program::{Download, EngineKind};
 pub use forest_core::yaml::ConfigError;
 
-/// Everything that the agent was told, valid.
+/// The validated content of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The forest this node belongs to.
@@ -32,39 +33,39 @@ pub struct Settings {
     pub node: NodeId,
     /// The node's address, or how to find it.
     pub address: AddressChoice,
-    /// Path of registry.json; with a share it lies below the mountpoint.
+    /// Path of registry.json. With a share, it is below the mountpoint.
     pub registry: PathBuf,
-    /// How often everything is looked at.
+    /// Interval between reconcile passes.
     pub poll_interval: Duration,
-    /// An engine that lives and was silent for so long is started anew; zero: never.
+    /// Time without a response after which a running engine counts as hung and is restarted. Zero disables this.
     pub hung_after: Duration,
-    /// So long a certificate of this node's servers is good; the next is made at two thirds of that.
+    /// Validity period of the certificate of this node's servers. It is renewed after two thirds of the period.
     pub certificate_lifetime: Duration,
-    /// The share to mount; `None`: the registry lies in a plain directory.
+    /// The share to mount, or `None` if the registry is in a plain directory.
     pub share: Option<Share>,
-    /// The NATS-bearing child.
+    /// The child process that provides the NATS server.
     pub engine: Engine,
-    /// The second small nats-server that a forest below three nodes needs.
+    /// The small second nats-server that a forest with fewer than three nodes needs.
     pub witness: Witness,
     /// Addresses to listen on.
     pub listen: Listen,
-    /// Where clients from outside are taken; `None`: at the standard ports.
+    /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
     pub outside: Option<ServerListen>,
-    /// The node's own firewall.
+    /// Host firewall settings.
     pub firewall: Firewall,
-    /// Kept over reboots.
+    /// Directory for state that survives a reboot.
     pub state_dir: PathBuf,
-    /// Kept until the next boot.
+    /// Directory for state that lasts until the next boot.
     pub runtime_dir: PathBuf,
     /// Path of node-info.json.
     pub node_info: PathBuf,
 }
 
-/// Where a nats-server is put that is fetched for a node of NimsForest's.
+/// Default path of a nats-server that is downloaded for a NimsForest node.
 const FETCHED: &str = "/opt/nimsforest/bin/nats-server";
 
 impl Program {
-    /// By its keys in agent.yaml; `None` where neither is there.
+    /// Builds the value from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
     fn given(binary: Option<PathBuf>, download: Option<Download>) -> Option<Self> {
         let is_given = binary.is_some() || download.is_some();
@@ -73,7 +74,7 @@ impl Program {
 }
 
 impl Witness {
-    /// Its own executable, where it has one.
+    /// Returns the witness's own binary, if one is configured.
     #[must_use]
     pub fn program(&self) -> Option<Program> {
         Program::given(self.binary.clone(), self.download.clone())
@@ -81,7 +82,7 @@ impl Witness {
 }
 
 impl Settings {
-    /// Where the witness listens: as given, or its standard ports on the hosts of `listen`.
+    /// Returns the witness's configured listen addresses, or its default ports on the hosts of `listen`.
     #[must_use]
     pub fn witness_listen(&self) -> ServerListen {
         self.witness.listen.unwrap_or(ServerListen {
@@ -90,8 +91,7 @@ impl Settings {
         })
     }
 
-    /// Where the front listens, for clients from outside and for routes: as given, or its standard ports on the host of
-    /// `listen.cluster`.
+    /// Returns the ingress server's configured listen addresses, or its default ports on the host of `listen.cluster`.
     #[must_use]
     pub fn front_listen(&self) -> ServerListen {
         let at = |port| SocketAddr::new(self.listen.cluster.ip(), port);
@@ -104,7 +104,7 @@ impl Settings {
 pub enum AddressChoice {
     /// The best address of this machine's interfaces.
     Auto,
-    /// This one.
+    /// An explicitly configured address.
     Given(Address),
 }
 
@@ -113,74 +113,76 @@ pub enum AddressChoice {
 pub struct Share {
     /// Host part of `//host/share/dir`: a name or an IP literal (IPv6 without brackets).
     pub host: String,
-    /// The rest: `share` and, perhaps, directories below it, without a leading slash.
+    /// The share name and any directories below it, without a leading slash.
     pub path: String,
-    /// Where it is to be mounted.
+    /// The directory on which the share is mounted.
     pub mountpoint: PathBuf,
     /// SMB user.
     pub username: String,
     /// File with the password, 0600.
     pub password_file: PathBuf,
-    /// Mount options, as given or by default; never `username`, `password`, `ip`, `unc` or `prefixpath`.
+    /// The configured or default mount options. They never include `username`, `password`, `ip`, `unc` or `prefixpath`.
     pub options: Vec<String>,
 }
 
 /// `engine:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Engine {
-    /// Which program.
+    /// The kind of engine.
     pub kind: EngineKind,
-    /// Path of its executable.
+    /// Path of the engine binary.
     pub binary: PathBuf,
-    /// Where to get the executable from if it is missing.
+    /// Download source, used if the binary is missing.
     pub download: Option<Download>,
-    /// The nats-server that stands in NimsForest's place; `None`: the witness's.
+    /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
     pub server: Option<Program>,
-    /// JetStream's directory.
+    /// The JetStream store directory.
     pub data_dir: PathBuf,
-    /// The user that engine and witness run as; `None`: the one that the unit names, else whoever runs the agent.
+    /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
+    /// own user.
     pub user: Option<String>,
-    /// What it is given.
+    /// The engine's launch options.
     pub gifts: Gifts,
 }
 
-/// What `engine:` of agent.yaml gives to the engine, beside what it needs to run at all. Beside NimsForest no
-/// nats-server gets any of it.
+/// The engine's launch options from agent.yaml, in addition to those that it needs to run. In a NimsForest forest they
+/// are never passed to a nats-server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gifts {
-    /// `env`: variables.
+    /// `env`: environment variables.
     pub env: Vec<(String, Secret)>,
-    /// `env_file`: a file with more of them, mode 0600.
+    /// `env_file`: a file with more variables, mode 0600.
     pub env_file: Option<PathBuf>,
-    /// `secrets`: the names of those whose values are among the forest's secrets.
+    /// `secrets`: names of variables whose values come from the forest's secrets.
     pub secrets: Vec<String>,
-    /// `args`: arguments. Everybody on the machine can read them.
+    /// `args`: command-line arguments. Every user on the machine can read them.
     pub args: Vec<String>,
-    /// `files`: forest.yaml, and what it names.
+    /// `files`: forest.yaml and the files that it references.
     pub files: Vec<File>,
 }
 
-/// An executable, where it was said which or from where.
+/// A binary for which a path or a download source is configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
-    /// Its path.
+    /// Path of the binary.
     pub path: PathBuf,
-    /// Where to get it from if it is missing.
+    /// Download source, used if the binary is missing.
     pub download: Option<Download>,
 }
 
-/// `witness:` of agent.yaml, kept for the node that has to run one.
+/// `witness:` of agent.yaml. It applies only while this node runs the witness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {
-    /// A nats-server; `None`: the engine's own for kind nats-server, else the one in PATH.
+    /// Path of a nats-server binary. Defaults to the engine's binary if that is nats-server, or else to the one in
+    /// `PATH`.
     pub binary: Option<PathBuf>,
-    /// Where to get it from if it is missing.
+    /// Download source, used if the binary is missing.
     pub download: Option<Download>,
-    /// Client and cluster address; `None`: ports 4223 and 6223 on the hosts of `listen`.
+    /// Client and cluster addresses. Defaults to ports 4223 and 6223 on the hosts of `listen`.
     pub listen: Option<ServerListen>,
 }
 
-/// `witness.listen:` and `outside:` of agent.yaml: a server beside the engine.
+/// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerListen {
     /// Client connections.
@@ -198,26 +200,27 @@ pub struct Listen {
     pub cluster: SocketAddr,
     /// NATS monitoring.
     pub monitor: SocketAddr,
-    /// The agent's own HTTP.
+    /// The agent's HTTP server.
     pub health: SocketAddr,
 }
 
 /// `firewall:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Firewall {
-    /// May the agent write rules?
+    /// Whether the agent may write firewall rules.
     pub manage: bool,
-    /// Who, beside the forest's own nodes, may reach the ports of monitoring and, but for [`Sources::Peers`], health.
+    /// Sources, in addition to the forest's nodes, that may reach the monitoring port. They also apply to the health
+    /// port, except for [`Sources::Peers`].
     pub monitoring_from: Sources,
 }
 
-/// Where connections may come from.
+/// The allowed sources of connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sources {
-    /// From everywhere.
+    /// Any source.
     Any,
-    /// From these networks; an address is a network of one.
+    /// Only these networks. A single address is a network with one host.
     Nets(Vec<IpNet>),
-    /// The engine's monitoring from the peers and these networks alone, the agent's health from everywhere.
+    /// Only peers and these networks for the engine's monitoring port, and any source for the agent's health port.
     Peers(Vec<IpNet>),
 }

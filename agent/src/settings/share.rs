@@ -1,4 +1,5 @@
-//! `share:` of agent.yaml: what will go to mount(2), checked so that nothing in it can change its meaning there.
+//! Validates the `share` section of agent.yaml. Its values are passed to mount(2), so none may be able to inject a
+//! mount option.
 
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
@@ -9,9 +10,10 @@ use super::Share;
 use super::validate::path_or;
 use super::value;
 
-/// The mount options if the file gives none. `nolease`: of a file that one node has under a lease, and that another
-/// one replaces at the right moment, Samba never answers a third one's open; measured with two nodes, whose
-/// reads then hung for good.
+/// The default mount options.
+///
+/// `nolease` avoids a Samba hang: if one node has an SMB lease on a file and another replaces the file at the wrong
+/// moment, Samba never responds to a third open. This was measured with two nodes, whose reads then hung permanently.
 const OPTIONS: [&str; 8] = [
     "seal",
     "vers=3.1.1",
@@ -23,7 +25,7 @@ const OPTIONS: [&str; 8] = [
     "dir_mode=0700",
 ];
 
-/// Options that the agent sets itself, and the key that they come from.
+/// Options that the agent sets itself, each with the key that provides its value.
 const OWN: [(&str, &str); 15] = [
     ("username", "share.username"),
     ("user", "share.username"),
@@ -42,7 +44,7 @@ const OWN: [(&str, &str); 15] = [
     ("prefix", "share.source"),
 ];
 
-/// Judges the section.
+/// Validates the `share` section.
 pub(super) fn settings(field: Field<'_>) -> Result<Share, Problem> {
     let table = field.table()?;
     let (host, path) = source(&table.require("source", "//host/share")?)?;
@@ -71,7 +73,8 @@ fn mountpoint(field: &Field<'_>) -> Result<PathBuf, Problem> {
     }
 }
 
-/// `//host/share[/directory…]` in two halves. What is refused is not shown: it may hold a password.
+/// Splits `//host/share[/directory…]` into host and path. Errors do not show the value, because it may contain a
+/// password.
 fn source(field: &Field<'_>) -> Result<(String, String), Problem> {
     let wrong = |what: &str| field.problem(what, "write it like //host/share or //host/share/directory");
     let text = field.text()?;
@@ -94,7 +97,7 @@ fn source(field: &Field<'_>) -> Result<(String, String), Problem> {
     Ok((host, path.to_owned()))
 }
 
-/// A name, or an IP literal with its brackets taken off.
+/// Parses a host name or an IP literal, removing any brackets.
 fn host(text: &str) -> Option<String> {
     let literal = text.strip_prefix('[').map_or(Some(text), |rest| rest.strip_suffix(']'))?;
     if literal.contains(':') || literal.len() != text.len() {
@@ -104,7 +107,7 @@ fn host(text: &str) -> Option<String> {
     ((1..=253).contains(&text.len()) && text.chars().all(plain)).then(|| text.to_owned())
 }
 
-/// The name goes into the mount options as it is, and the kernel knows no way to quote a comma in it.
+/// Validates the user name. It is passed verbatim in the mount options, where the kernel cannot escape a comma.
 fn username(field: &Field<'_>) -> Result<String, Problem> {
     let text = field.text()?;
     if text.contains([',', '%']) {
@@ -116,7 +119,7 @@ fn username(field: &Field<'_>) -> Result<String, Problem> {
     Ok(text.to_owned())
 }
 
-/// `name` or `name=value`. The value is not shown.
+/// Validates a mount option, `name` or `name=value`. Errors do not show the value.
 fn option(field: &Field<'_>) -> Result<String, Problem> {
     let text = field.text()?;
     let name = text.split_once('=').map_or(text, |(name, _)| name);

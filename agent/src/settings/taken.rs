@@ -1,4 +1,4 @@
-//! Ports that NimsForest opens whatever is configured: no other server of the node can have them.
+//! Ports that NimsForest opens regardless of agent.yaml, and that no other server on the node may use.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -7,13 +7,13 @@ use forest_core::yaml::{Problem, Table};
 use super::validate::overlap;
 use super::{EngineKind, Settings};
 
-/// Its monitoring and its cluster port, on every address of the machine.
+/// NimsForest's monitoring and cluster ports, which it binds on all addresses.
 const EVERYWHERE: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster", 6222)];
-/// What its configured part has on loopback, and the variable that moves it.
+/// The loopback ports that NimsForest opens when it has a forest.yaml, each with the variable that overrides it.
 const LOOPBACK: [(&str, u16); 2] = [("NIMSFOREST_API", 8080), ("NIMSFOREST_WEBHOOK_ADDR", 8081)];
 const CONFIG: &str = "FOREST_CONFIG";
 
-/// May the node's other servers listen where they are to, beside NimsForest?
+/// Checks that no listen address in `all` conflicts with a port that NimsForest opens.
 pub(super) fn beside_nimsforest(
     root: &Table<'_>,
     settings: &Settings,
@@ -27,7 +27,7 @@ pub(super) fn beside_nimsforest(
         gifts.env.iter().any(|(known, _)| known == name) || gifts.secrets.iter().any(|known| known == name)
     };
     let is_configured = !gifts.files.is_empty() || is_named(CONFIG);
-    // A variable of the file may move them, and that is read later.
+    // The env file may override these ports, but it is read only later.
     let stays = |name: &str| is_configured && !is_named(name) && gifts.env_file.is_none();
     let everywhere = EVERYWHERE.map(|(own, port)| (own, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))));
     let loopback = LOOPBACK.into_iter().filter(|(name, _)| stays(name));
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn no_server_gets_a_port_that_nimsforest_takes() {
+    fn ports_reserved_by_nimsforest_are_rejected_for_other_servers() {
         let nimsforest = "engine: { kind: nimsforest }\n";
         let configured = "engine: { kind: nimsforest, env: { FOREST_CONFIG: /etc/forest.yaml } }\n";
         let moved =
@@ -68,7 +68,7 @@ mod tests {
         for free in [nimsforest, moved] {
             assert_eq!(judge(&format!("{free}{}", health("[::]:8080"))), Ok(()), "{free}");
         }
-        // Where another program is to be watched, that is where it listens.
+        // The engine's own addresses may differ from the fixed ports, to monitor another program that listens there.
         let listen = "listen: { monitor: \"127.0.0.2:9222\", cluster: \"127.0.0.2:9223\" }\n";
         assert_eq!(judge(&format!("{nimsforest}{listen}")), Ok(()));
     }

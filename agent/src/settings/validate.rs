@@ -1,4 +1,4 @@
-//! From the YAML to [`Settings`]: every default, and every rule about more than one value.
+//! Converts the YAML tree to [`Settings`], applying the defaults and all cross-field rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use super::{
 };
 use super::{gifts, share, taken, value};
 
-/// Judges the whole file; the first problem ends it.
+/// Validates the whole file, stopping at the first problem.
 pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
     let root = Table::root(node, &VOCABULARY)?;
     let share = root.get("share").map(share::settings).transpose()?;
-    // Where a share is mounted, there the registry is looked for.
+    // With a share, the registry defaults to a file at its mountpoint.
     let registry = match &share {
         Some(share) => share.mountpoint.join("registry.json"),
         None => PathBuf::from("/mnt/forest/registry.json"),
@@ -45,7 +45,7 @@ pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
         runtime_dir: path_or(&root, "runtime_dir", "/run/forest-agent")?,
         node_info: path_or(&root, "node_info", "/etc/morpheus/node-info.json")?,
     };
-    // Only now, that every value is valid by itself, do they have to fit each other.
+    // Check the cross-field rules only after each value is known to be valid.
     ports(&root, &settings)?;
     paths(&root, &settings)?;
     witness_download(&root, &settings)?;
@@ -55,13 +55,13 @@ pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
     if let Some(share) = &mut settings.share
         && programs.into_iter().flatten().any(|program| program.starts_with(&share.mountpoint))
     {
-        // First: what the file says overrules it.
+        // Insert it first, so that the configured options override it.
         share.options.insert(0, "exec".to_owned());
     }
     Ok(settings)
 }
 
-/// A path's value, or its default.
+/// Returns the path at `key`, or the default.
 pub(super) fn path_or(
     table: &Table<'_>,
     key: &'static str,
@@ -77,7 +77,7 @@ fn address(field: &Field<'_>) -> Result<AddressChoice, Problem> {
     }
 }
 
-/// The default binary goes by the kind.
+/// Parses the `engine` section. The default binary depends on the kind.
 fn engine(table: &Table<'_>) -> Result<Engine, Problem> {
     let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| engine_kind(&field))?;
     let binary = match kind {
@@ -118,7 +118,7 @@ fn engine_kind(field: &Field<'_>) -> Result<EngineKind, Problem> {
     })
 }
 
-/// Never without its digest: what is fetched is run as root.
+/// Parses a download source. The digest is mandatory, because the file is executed as root.
 fn download(field: Field<'_>) -> Result<Download, Problem> {
     let table = field.table()?;
     Ok(Download {
@@ -127,7 +127,7 @@ fn download(field: Field<'_>) -> Result<Download, Problem> {
     })
 }
 
-/// Nothing here has a default of its own: what is left out follows the engine and `listen`.
+/// Parses the `witness` section. Omitted values are derived later from the engine and `listen`.
 fn witness(table: &Table<'_>) -> Result<Witness, Problem> {
     Ok(Witness {
         binary: table.get("binary").map(|field| value::path(&field)).transpose()?,
@@ -136,7 +136,8 @@ fn witness(table: &Table<'_>) -> Result<Witness, Problem> {
     })
 }
 
-/// Two downloads for one file would take turns.
+/// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
+/// other.
 fn witness_download(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let (engine, witness) = (&settings.engine, &settings.witness);
     let own = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
@@ -152,7 +153,8 @@ fn witness_download(root: &Table<'_>, settings: &Settings) -> Result<(), Problem
     ))
 }
 
-/// Only NimsForest has another server in its place at times.
+/// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
+/// witness's.
 fn server_program(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let Some(server) = &settings.engine.server else { return Ok(()) };
     if settings.engine.kind == EngineKind::NatsServer {
@@ -173,7 +175,7 @@ fn server_program(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> 
     }
 }
 
-/// Where a server beside the engine listens.
+/// Parses the listen addresses of the witness or the ingress server.
 fn beside(field: Field<'_>) -> Result<ServerListen, Problem> {
     let table = field.table()?;
     Ok(ServerListen {
@@ -182,7 +184,7 @@ fn beside(field: Field<'_>) -> Result<ServerListen, Problem> {
     })
 }
 
-/// Clients come from this machine unless told otherwise; peers, laptop and monitoring from anywhere.
+/// Parses `listen`. By default the client port is bound to loopback, and the other ports to all addresses.
 fn listen(table: &Table<'_>) -> Result<Listen, Problem> {
     let get = |key, default: SocketAddr| table.get(key).map_or(Ok(default), |field| value::socket(&field));
     let (loopback, any) = ([127, 0, 0, 1], [0; 8]);
@@ -194,7 +196,7 @@ fn listen(table: &Table<'_>) -> Result<Listen, Problem> {
     })
 }
 
-/// An empty `monitoring_from` is allowed: nobody but the peers.
+/// Parses the `firewall` section. An empty `monitoring_from` is valid and allows only peers.
 fn firewall(table: &Table<'_>) -> Result<Firewall, Problem> {
     Ok(Firewall {
         manage: table.get("manage").map_or(Ok(true), |field| field.flag())?,
@@ -208,11 +210,11 @@ fn sources(field: &Field<'_>) -> Result<Sources, Problem> {
         given.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
     let given: Vec<_> = given.into_iter().map(value::network).collect::<Result<_, _>>()?;
     let nets = if peers.is_empty() { Sources::Nets } else { Sources::Peers };
-    // None among them is `any`, which lets everybody in, whatever stands beside it.
+    // A `None` item means `any`, which allows every source regardless of the other items.
     Ok(given.into_iter().collect::<Option<Vec<_>>>().map_or(Sources::Any, nets))
 }
 
-/// No two servers of this node may want the same port. Blamed is the value the file gives, not a default.
+/// Checks that no two listen addresses conflict. The error names a key that the file sets in preference to a default.
 fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let Listen { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
@@ -243,14 +245,14 @@ fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     taken::beside_nimsforest(root, settings, &all)
 }
 
-/// Would the second of the two fail to bind? `::` takes IPv4 too.
+/// Returns whether binding both addresses would fail. `::` also covers IPv4.
 pub(super) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let takes = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
     a.port() == b.port() && (takes(a.ip(), b.ip()) || takes(b.ip(), a.ip()))
 }
 
-/// With a share the registry lies on it, and nothing that is of this node alone. The mountpoint is not shown: it
-/// stands on another line.
+/// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
+/// node-local path is. Errors do not show the mountpoint, because it comes from another line.
 fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     if settings.state_dir == settings.runtime_dir {
         let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };

@@ -1,4 +1,4 @@
-//! Single values of agent.yaml: what each has to look like, and what to write instead.
+//! Parsers for single values of agent.yaml. Each error suggests a valid form.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Component, PathBuf};
@@ -15,7 +15,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(60);
 
-/// An absolute path without `..`, so that "below" is a question about text alone.
+/// Parses an absolute path without `..`, so that containment can be checked lexically.
 pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
     let text = field.text()?;
     let path = PathBuf::from(text);
@@ -28,7 +28,7 @@ pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
     Ok(path)
 }
 
-/// A time between two looks, 100 ms to 10 min.
+/// Parses a poll interval from 100 ms to 10 min.
 pub(super) fn interval(field: &Field<'_>) -> Result<Duration, Problem> {
     let interval = duration(field)?;
     if !(Duration::from_millis(100)..=Duration::from_secs(600)).contains(&interval) {
@@ -37,7 +37,7 @@ pub(super) fn interval(field: &Field<'_>) -> Result<Duration, Problem> {
     Ok(interval)
 }
 
-/// How long something may last, 1 s to 1 h; 0: for ever.
+/// Parses a timeout from 1 s to 1 h, or 0 for no timeout.
 pub(super) fn patience(field: &Field<'_>) -> Result<Duration, Problem> {
     if field.text()? == "0" {
         return Ok(Duration::ZERO);
@@ -49,7 +49,7 @@ pub(super) fn patience(field: &Field<'_>) -> Result<Duration, Problem> {
     Ok(patience)
 }
 
-/// How long a certificate is good for, 1 min to a year.
+/// Parses a certificate lifetime from 1 min to one year.
 pub(super) fn lifetime(field: &Field<'_>) -> Result<Duration, Problem> {
     let lifetime = duration(field)?;
     if !(Duration::from_mins(1)..=Duration::from_hours(8760)).contains(&lifetime) {
@@ -73,7 +73,7 @@ fn out_of_bounds(field: &Field<'_>, remedy: &str) -> Problem {
     field.problem(format!("`{text}` is out of bounds"), remedy)
 }
 
-/// An address and a port to listen on.
+/// Parses a listen address with a non-zero port.
 pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
     let text = field.text()?;
     let address: SocketAddr = text.parse().map_err(|_| {
@@ -90,7 +90,7 @@ pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
     Ok(address)
 }
 
-/// Who may reach a port: an address or a network, without the bits behind its prefix; `None` for `any`.
+/// Parses an allowed source: an address, or a network with its host bits cleared. Returns `None` for `any`.
 pub(super) fn network(field: &Field<'_>) -> Result<Option<IpNet>, Problem> {
     let text = field.text()?;
     let remedy = "write any, peers, an address, or a network like 10.0.0.0/8";
@@ -107,7 +107,7 @@ pub(super) fn network(field: &Field<'_>) -> Result<Option<IpNet>, Problem> {
     Ok(Some(net.ok_or_else(wrong)?.trunc()))
 }
 
-/// Where to download from. The URL is never shown: it may bear a token.
+/// Parses a download URL. Errors never show it, because it may contain a token.
 pub(super) fn url(field: &Field<'_>) -> Result<Url, Problem> {
     let url: Url = field.text()?.parse().map_err(|err| {
         field.problem(format!("is not a URL: {err}"), "write https://host/path or file:///path")
@@ -127,7 +127,7 @@ pub(super) fn url(field: &Field<'_>) -> Result<Url, Problem> {
     Ok(url)
 }
 
-/// What `sha256sum` prints.
+/// Parses a digest in the format that `sha256sum` prints.
 pub(super) fn sha256(field: &Field<'_>) -> Result<Sha256, Problem> {
     field.parse("write what `sha256sum FILE` prints")
 }

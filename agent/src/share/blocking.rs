@@ -1,4 +1,4 @@
-//! What the share step does in its lanes: each function here blocks, without end where the share hangs.
+//! The blocking operations of the share step, which run on its I/O workers. They may never return if the share hangs.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,13 +18,13 @@ use crate::settings::Share;
 
 pub(super) enum Seen {
     Absent,
-    /// Something is mounted, and answers.
+    /// A file system is mounted and responds.
     Alive(Look),
-    /// Something is mounted, and answers with an error.
+    /// A file system is mounted but returns an error.
     Failing(Mount, Errno),
 }
 
-/// Looks at what is mounted at `mountpoint`, and asks it.
+/// Finds the mount at `mountpoint` and probes it.
 pub(super) fn see(kernel: &dyn Mounter, mountpoint: &Path) -> Result<Seen, Fault> {
     let Some(mount) = standing(kernel, mountpoint)? else {
         return Ok(Seen::Absent);
@@ -37,8 +37,8 @@ pub(super) fn see(kernel: &dyn Mounter, mountpoint: &Path) -> Result<Seen, Fault
     })
 }
 
-/// Detaches `dead`, if that is what stands there, and mounts `request`. Whatever else came to stand at the
-/// mountpoint meanwhile is left alone: the look that follows judges it.
+/// Detaches `dead` if it is still the current mount, then mounts `request`. Any other mount that has appeared at the
+/// mountpoint is left alone, and the next check evaluates it.
 pub(super) fn mount(
     kernel: &dyn Mounter,
     share: &Share,

@@ -1,8 +1,8 @@
-//! What mount(2) is to be told about a CIFS share without mount.cifs beside it: pure, no system call here.
+//! Builds the `mount(2)` arguments for a CIFS share without using `mount.cifs`. Makes no system calls.
 //!
-//! The kernel takes server, share and the directories below it from the source (`unc=` and `prefixpath=` are
-//! ignored since 5.11), and needs the address as `ip=`. The password is in the data alone, which is wiped when
-//! the request is dropped and never shown.
+//! The kernel takes the server, share and subdirectory from the source (`unc=` and `prefixpath=` have been ignored
+//! since Linux 5.11), and needs the address as `ip=`. The password appears only in the data argument, which is never
+//! displayed and is wiped when the request is dropped.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -16,20 +16,20 @@ use rustix::mount::MountFlags;
 use crate::fault::Fault;
 use crate::settings::Share;
 
-/// Where SMB listens, unless `port=` is among the options.
+/// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;
-/// mount(2) reads one page of data and cuts the rest off.
+/// Maximum size of the data argument. `mount(2)` reads one page and truncates the rest.
 const DATA_MAX: usize = 4096;
 
-/// One call of mount(2) with file system type cifs.
+/// The arguments of one `mount(2)` call for the `cifs` file system.
 #[derive(Clone)]
 pub struct Request {
     /// `//host/share/directory`.
     pub source: String,
     pub target: PathBuf,
-    /// Flags that are not cifs's own.
+    /// Generic mount flags, as opposed to CIFS options.
     pub flags: MountFlags,
-    /// Ends in a NUL.
+    /// The NUL-terminated option string.
     data: Secret,
 }
 
@@ -44,10 +44,10 @@ impl fmt::Debug for Request {
 }
 
 impl Request {
-    /// The mount of `share` from `address`.
+    /// Builds the request to mount `share` from `address`.
     ///
     /// # Errors
-    /// `share_mount_failed`: the options are longer than mount(2) takes, or hold a NUL.
+    /// Fails with `share_mount_failed` if the options are too long for `mount(2)` or contain a NUL byte.
     pub fn new(share: &Share, address: SocketAddr, password: &Secret) -> Result<Self, Fault> {
         let (flags, options) = split_options(&share.options);
         let data = data(share, address, password.expose(), &options);
@@ -64,34 +64,34 @@ impl Request {
         Ok(Self { source: source(share), target: share.mountpoint.clone(), flags, data })
     }
 
-    /// The data of the call: options, user name and password. Not to be shown to anyone but the kernel.
+    /// Returns the data argument: options, user name and password. It must be passed only to the kernel.
     pub fn expose_data(&self) -> &CStr {
         CStr::from_bytes_with_nul(self.data.expose().as_bytes()).unwrap_or_default()
     }
 }
 
-/// `//host/share/directory`, as the kernel wants it and as mountinfo shows it.
+/// Returns `//host/share/directory`, the form that the kernel expects and mountinfo shows.
 pub fn source(share: &Share) -> String {
     format!("//{}/{}", share.host, share.path)
 }
 
-/// The TCP port of `share`'s server.
+/// Returns the TCP port of the share's server.
 pub fn port(share: &Share) -> u16 {
     let (_, options) = split_options(&share.options);
     let given = options.iter().rev().find_map(|option| option.strip_prefix("port="));
     given.and_then(|port| port.parse().ok()).unwrap_or(SMB_PORT)
 }
 
-/// What a share is mounted with unless its options say otherwise: nothing on it is a program, a device, or a way out.
+/// Default mount flags: no setuid, devices, execution or symlink following on the share.
 const FLAGS: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC).union(MountFlags::NOSYMFOLLOW);
 
-/// Options apart: flags of mount(2), and what goes into the data. Words that only mount(8) and fstab know are
-/// dropped, since cifs would refuse them.
+/// Splits options into `mount(2)` flags and CIFS options. Options that only `mount(8)` and fstab understand are
+/// dropped, because cifs would reject them.
 fn split_options(options: &[String]) -> (MountFlags, Vec<&str>) {
     let mut flags = FLAGS;
     let mut rest = Vec::new();
-    // An empty option would end the kernel's reading of the data, or double a comma.
+    // Skip empty options, which would end the kernel's parsing or produce an escaped comma.
     let words = options.iter().flat_map(|text| text.split(','));
     for word in words.map(str::trim).filter(|word| !word.is_empty()) {
         match flag(word) {
@@ -134,7 +134,8 @@ fn is_for_fstab(word: &str) -> bool {
     known.contains(&word) || word.starts_with("x-") || word.starts_with("comment=")
 }
 
-/// `ip=…,username=…,password=…,options` and a NUL. Put together at once: a text that grows leaves copies behind.
+/// Builds `ip=…,username=…,password=…,options` with a trailing NUL. It is allocated once, because a growing string
+/// would leave copies of the password in memory.
 fn data(share: &Share, address: SocketAddr, password: &str, options: &[&str]) -> Secret {
     let ip = ip(address);
     let mut parts = Vec::new();
@@ -142,7 +143,7 @@ fn data(share: &Share, address: SocketAddr, password: &str, options: &[&str]) ->
         parts.push(key);
         for part in value.split_inclusive(',') {
             parts.push(part);
-            // The kernel reads a doubled comma as one that does not end the value.
+            // The kernel reads a doubled comma as a literal comma within the value.
             parts.extend(part.ends_with(',').then_some(","));
         }
     }
@@ -151,7 +152,7 @@ fn data(share: &Share, address: SocketAddr, password: &str, options: &[&str]) ->
     parts.concat().into()
 }
 
-/// A link-local address needs its interface's number.
+/// Formats the IP address, with the interface index that a link-local address needs.
 fn ip(address: SocketAddr) -> String {
     match address {
         SocketAddr::V6(v6) if v6.scope_id() != 0 => format!("{}%{}", v6.ip(), v6.scope_id()),

@@ -1,8 +1,8 @@
-//! Directories as descriptors: a path may lead elsewhere a moment later, a descriptor may not.
+//! Directories held as descriptors, because a path can resolve differently a moment later and a descriptor cannot.
 //!
-//! With a share, I/O goes relative to a descriptor of the mountpoint whose mount was verified: where nothing is
-//! mounted, the mountpoint is an ordinary local directory and must never be written. All of this blocks when
-//! the file system hangs: run it in a [`super::lane::Lane`].
+//! I/O on a share is relative to a descriptor whose mount has been verified. When nothing is mounted, the mountpoint is
+//! an ordinary local directory and must never be written to. Everything here blocks if the file system hangs, so run it
+//! in a [`super::lane::Lane`].
 
 use std::fs;
 use std::io;
@@ -20,16 +20,16 @@ use crate::fault::Fault;
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// Why there is no descriptor.
+/// Error from finding, opening or probing a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
-    /// No mount begins at the path, or another one hides it.
+    /// Nothing is mounted at the path, or another mount hides it.
     #[error("nothing is mounted at {path}")]
     NotMounted { path: PathBuf },
     /// A system call failed.
     #[error("failed to {verb} {path}")]
     Io {
-        /// What was tried: "open".
+        /// The operation that failed, such as "open".
         verb: &'static str,
         path: PathBuf,
         source: Errno,
@@ -55,7 +55,7 @@ impl DirError {
     }
 }
 
-/// An open directory on the share, or of a plain file system.
+/// An open directory on the share or on a local file system.
 #[derive(Debug)]
 pub struct ShareDir {
     fd: OwnedFd,
@@ -63,23 +63,23 @@ pub struct ShareDir {
 }
 
 impl ShareDir {
-    /// The root of the mount that stands at `mountpoint`, verified by its id; whatever type it has.
+    /// Opens the root of the mount at `mountpoint`, whatever its type, and verifies its mount id.
     ///
     /// # Errors
-    /// Nothing is mounted there; it cannot be opened.
+    /// Fails if nothing is mounted there or the directory cannot be opened.
     pub fn mounted(mountpoint: &Path) -> Result<Self, DirError> {
         let mount = mount_at(mountpoint)?;
         Self::of_mount(mountpoint, &mount)
     }
 
-    /// The root of `mount`, which was seen at `mountpoint`.
+    /// Opens the root of `mount`, which was observed at `mountpoint`.
     ///
     /// # Errors
-    /// Another mount, or none, is there by now; it cannot be opened.
+    /// Fails if that mount is no longer there or the directory cannot be opened.
     pub fn of_mount(mountpoint: &Path, mount: &Mount) -> Result<Self, DirError> {
         let fd = rustix::fs::openat(CWD, mountpoint, DIRECTORY, Mode::empty())
             .map_err(|source| failed("open", mountpoint, source))?;
-        // The mount's id is the kernel's own: the share's server is not asked.
+        // The mount id is local to the kernel, so this does not contact the share's server.
         let stat =
             rustix::fs::statx(&fd, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)
                 .map_err(|source| failed("find the mount of", mountpoint, source))?;
@@ -91,7 +91,7 @@ impl ShareDir {
         Ok(Self { fd, path })
     }
 
-    /// The plain directory `path`, made with mode 0700 if it is missing, its parents too.
+    /// Opens the local directory `path`. Creates it and its parents with mode 0700 if they are missing.
     pub fn plain(path: &Path) -> Result<Self, DirError> {
         create(path)?;
         let fd = rustix::fs::openat(CWD, path, DIRECTORY, Mode::empty())
@@ -100,10 +100,10 @@ impl ShareDir {
         Ok(Self { fd, path })
     }
 
-    /// The directory `relative` below this one, never outside and never on another mount.
+    /// Opens the subdirectory `relative` without leaving this directory or crossing a mount.
     ///
     /// # Errors
-    /// It cannot be opened; with EXDEV: the way leads out.
+    /// Fails if it cannot be opened, and with `EXDEV` if the path would escape.
     pub fn below(&self, relative: &Path) -> Result<Self, DirError> {
         let path = self.path.join(relative);
         let name = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
@@ -113,12 +113,12 @@ impl ShareDir {
         Ok(Self { fd, path })
     }
 
-    /// Where it was found, for messages.
+    /// Returns the path at which the directory was opened, for use in messages.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Asks the file system itself: its figures, and one read of the directory.
+    /// Checks that the file system responds, with a `statfs` and one directory read.
     pub fn probe(&self) -> Result<(), DirError> {
         rustix::fs::fstatfs(&self.fd).map_err(|source| failed("ask", &self.path, source))?;
         let list = |source| failed("list", &self.path, source);
@@ -140,10 +140,10 @@ impl From<ShareDir> for OwnedFd {
     }
 }
 
-/// The mount that one sees at `mountpoint`.
+/// Returns the mount that is visible at `mountpoint`.
 ///
 /// # Errors
-/// There is none, or /proc cannot be read.
+/// Fails if there is none or `/proc` cannot be read.
 pub fn mount_at(mountpoint: &Path) -> Result<Mount, DirError> {
     let table = "/proc/self/mountinfo";
     let text = fs::read(table).map_err(|err| failed("read", Path::new(table), raw(&err)))?;
@@ -153,7 +153,7 @@ pub fn mount_at(mountpoint: &Path) -> Result<Mount, DirError> {
         .ok_or_else(|| DirError::NotMounted { path: mountpoint.to_owned() })
 }
 
-/// Makes `path` with mode 0700 if it is missing.
+/// Creates `path` with mode 0700 if it is missing.
 pub fn create(path: &Path) -> Result<(), DirError> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -162,8 +162,8 @@ pub fn create(path: &Path) -> Result<(), DirError> {
         .map_err(|err| failed("make the directory", path, raw(&err)))
 }
 
-/// mountinfo knows real paths only. Reading the links asks the file systems on the way, not the one mounted at
-/// its end.
+/// Resolves symlinks, because mountinfo lists only canonical paths. This accesses the file systems along the path, but
+/// not the one mounted at its end.
 fn real(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_directory_is_made_for_its_owner_alone() {
+    fn local_directory_is_created_with_mode_0700() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         let plain = ShareDir::plain(&path).unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unmounted_directory_is_refused() {
+    fn directory_without_a_mount_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let err = ShareDir::mounted(dir.path()).unwrap_err();
         assert!(matches!(&err, DirError::NotMounted { path } if path == dir.path()));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_opened_only_under_its_own_id() {
+    fn mount_is_opened_only_if_its_id_matches() {
         let mut proc = mount_at(Path::new("/proc")).unwrap();
         let dir = ShareDir::mounted(Path::new("/proc")).unwrap();
         dir.probe().unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mountpoint_may_be_a_symbolic_link() {
+    fn mountpoint_may_be_a_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("/proc", &link).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn below_never_leaves_the_directory() {
+    fn subdirectory_cannot_escape_or_cross_a_mount() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("in/deep")).unwrap();
         symlink("/", dir.path().join("in/out")).unwrap();

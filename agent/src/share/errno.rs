@@ -1,4 +1,4 @@
-//! What the kernel's answers mean: pure tables from an errno to a fault that a person can act on.
+//! Maps the kernel's errno values to faults that the operator can act on.
 
 use std::net::SocketAddr;
 
@@ -10,12 +10,17 @@ use super::mountinfo::Mount;
 use crate::fault::Fault;
 use crate::settings::Share;
 
-/// What a failed mount(2) of a cifs share says.
+/// Returns the reason code for a failed `mount(2)` of a CIFS share.
 ///
-/// cifs turns the server's NT status into an errno: a refused logon and a share that refuses the user both become
-/// EACCES, an unknown share or directory ENOENT (ENXIO from old servers), a DFS referral EREMOTE, a user who has all the
-/// connections that he may have EAGAIN, `seal` where the server encrypts nothing EOPNOTSUPP. EPERM comes from the
-/// kernel itself, before anything is sent.
+/// cifs translates the server's NT status to an errno:
+///
+/// - `EACCES`: the login failed, or the share denies the user access.
+/// - `ENOENT` (`ENXIO` from old servers): the share or directory does not exist.
+/// - `EREMOTE`: the server sent a DFS referral.
+/// - `EAGAIN`: the user has reached the connection limit.
+/// - `EOPNOTSUPP`: `seal` was requested, but the server does not support encryption.
+///
+/// `EPERM` comes from the kernel itself, before anything is sent.
 pub fn mount_reason(errno: Errno) -> Reason {
     match errno {
         Errno::NODEV => Reason::ShareNoCifs,
@@ -39,7 +44,7 @@ pub fn mount_reason(errno: Errno) -> Reason {
     }
 }
 
-/// The fault of a mount(2) of `share` from `address` that ended with `errno`.
+/// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
 pub fn mount_fault(share: &Share, address: SocketAddr, errno: Errno) -> Fault {
     let reason = mount_reason(errno);
     let (why, advice) = explain(reason, errno, share);
@@ -57,7 +62,7 @@ pub fn mount_fault(share: &Share, address: SocketAddr, errno: Errno) -> Fault {
     }
 }
 
-/// What happened, and what to do about it where the reason's own remedy does not say enough.
+/// Returns the cause of the failure, plus specific advice if the reason's default remedy is not enough.
 fn explain(reason: Reason, errno: Errno, share: &Share) -> (&'static str, Option<String>) {
     match reason {
         Reason::ShareNoCifs => ("this kernel has no cifs file system", None),
@@ -81,7 +86,7 @@ fn explain(reason: Reason, errno: Errno, share: &Share) -> (&'static str, Option
     }
 }
 
-/// Does `errno`, the answer of a mounted share, mean that a new mount may help?
+/// Returns whether `errno` from a mounted share means that remounting may help.
 pub fn is_dead(errno: Errno) -> bool {
     matches!(
         errno,
@@ -97,7 +102,7 @@ pub fn is_dead(errno: Errno) -> bool {
     )
 }
 
-/// The fault of a `mount` that stands and answers with `errno`.
+/// Returns the fault for an existing `mount` whose probe failed with `errno`.
 pub fn look_fault(mount: &Mount, errno: Errno) -> Fault {
     let reason = match errno {
         Errno::ACCESS | Errno::PERM => Reason::SharePermission,
@@ -113,7 +118,7 @@ pub fn look_fault(mount: &Mount, errno: Errno) -> Fault {
     Fault::new(reason, message)
 }
 
-/// The errno's name as in errno(3), for those that a share may answer with; the number for others.
+/// Returns the `errno(3)` name of an error that a share can return, or the number of any other error.
 pub fn name(errno: Errno) -> String {
     let known = match errno {
         Errno::ACCESS => "EACCES",
@@ -172,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_of_mount_has_its_reason_and_names_what_was_tried() {
+    fn each_mount_errno_maps_to_a_reason_and_the_message_names_the_attempt() {
         for (errno, reason, hint) in [
             (Errno::NODEV, "share_no_cifs", "cifs module"),
             (Errno::ACCESS, "share_wrong_password", "/etc/morpheus/storagebox.password"),
@@ -202,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mounted_share_is_dead_or_refuses() {
+    fn probe_errno_distinguishes_a_dead_share_from_denied_access() {
         let mount = Mount {
             id: 1,
             parent: 0,

@@ -1,10 +1,12 @@
-//! A lane: one thread for calls that may never return, such as any file operation on a network share.
+//! An I/O worker: one thread for calls that may never return, such as any file operation on a network share.
 //!
-//! A call into a hanging file system cannot be cancelled. So each lane has exactly one thread and runs one job
-//! at a time; a caller waits no longer than its deadline, and while a job is overdue everybody else is told so
-//! at once. However often a hanging share is asked, it costs one thread. When the job comes back at last, its
-//! result is dropped and the lane is free again. A job's panic is reported to its caller; the lane lives on.
-//! Dropping a lane does not wait for its job.
+//! A call into a hung file system cannot be cancelled, so each worker has at most one thread and runs one job at a
+//! time. A caller waits no longer than its deadline, and while a job is overdue, other callers fail immediately. A hung
+//! share therefore costs one thread, however often it is accessed. When an overdue job finally returns, its result is
+//! dropped and the worker is free again.
+//!
+//! A panic in a job is reported to its caller and does not stop the worker. Dropping a worker does not wait for its
+//! job.
 
 use std::any::Any;
 use std::io;
@@ -17,15 +19,15 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Why a lane has no answer.
+/// Error for a job that produced no result.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
-    /// A job, this caller's or another's, has not come back in time.
+    /// This caller's job, or one ahead of it, has not finished in time.
     #[error("{what} has not come back for {:.1?}", since.elapsed())]
     Hung { what: String, since: Instant },
     #[error("{what} panicked: {message}")]
     Panicked {
-        /// What the job was doing.
+        /// Description of the job.
         what: String,
         message: String,
     },
@@ -35,22 +37,22 @@ pub enum LaneError {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Without a job for so long the thread ends.
+/// Idle time after which the thread exits.
 const SPARE: Duration = Duration::from_millis(500);
 
 type Jobs = Arc<Mutex<Option<SyncSender<Job>>>>;
 
-/// One thread, one job at a time. The thread is started by a job, and ends when none comes for a while.
+/// An I/O worker that runs one job at a time. Its thread starts on demand and exits when idle.
 #[derive(Debug)]
 pub struct Lane {
     name: String,
-    /// Held by the running job; waiters queue here, each no longer than its own deadline.
+    /// Lock held by the running job. Callers queue on it, each until its own deadline.
     turn: Arc<tokio::sync::Mutex<()>>,
     running: Arc<Mutex<Option<Running>>>,
     thread: Jobs,
 }
 
-/// The job that holds the turn.
+/// The job that is currently running.
 #[derive(Debug, Clone)]
 struct Running {
     what: String,
@@ -65,24 +67,24 @@ impl Running {
 }
 
 impl Lane {
-    /// A free lane; `name` becomes the thread's name, of which the kernel shows 15 bytes.
+    /// Creates an idle worker. `name` becomes the thread name, which the kernel truncates to 15 bytes.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), turn: Arc::default(), running: Arc::default(), thread: Jobs::default() }
     }
 
-    /// Waits until no job runs, at most for `bound`; `false`: one still does. For an end that a running job is to
-    /// come to first. Cancel safe.
+    /// Waits up to `bound` for the worker to become idle, and returns whether it did. Used to let a job finish before
+    /// shutdown. Cancel safe.
     pub async fn idle(&self, bound: Duration) -> bool {
         timeout(bound, self.turn.lock()).await.is_ok()
     }
 
-    /// Runs `job` in the lane's thread and waits for it, at most for `deadline`, the wait for the turn included.
-    /// `what` says what the job does, for errors: "reading /mnt/forest".
+    /// Runs `job` on the worker thread and waits for at most `deadline`, including the time spent in the queue. `what`
+    /// describes the job in errors, for example "reading /mnt/forest".
     ///
-    /// Cancel safe: a job whose caller has gone runs to its end all the same.
+    /// Cancel safe: a job that has started runs to completion even if its caller is dropped.
     ///
     /// # Errors
-    /// This or an earlier job hangs; the job panicked; there is no thread to be had.
+    /// Fails if this job or an earlier one hangs, the job panics, or the thread cannot be started.
     pub async fn run<T, F>(&self, what: &str, deadline: Duration, job: F) -> Result<T, LaneError>
     where
         T: Send + 'static,
@@ -96,8 +98,8 @@ impl Lane {
         *lock(&slot) = Some(running.clone());
         self.send(Box::new(move || {
             let outcome = panic::catch_unwind(AssertUnwindSafe(job));
-            // A result that nobody waits for is dropped here, while the lane still counts as busy: closing a
-            // file of a hanging share may hang too.
+            // Drop an unwanted result here, while the worker still counts as busy, because closing a file on a hung
+            // share can also hang.
             drop(sender.send(outcome));
             *lock(&slot) = None;
             drop(turn);
@@ -110,7 +112,7 @@ impl Lane {
         }
     }
 
-    /// Waits until the lane is free, but never longer than the job in it may take.
+    /// Waits for the worker to become free, until the deadline of the running job or of `next`, whichever is earlier.
     async fn take_turn(&self, next: &Running) -> Result<OwnedMutexGuard<()>, LaneError> {
         loop {
             let ahead = lock(&self.running).clone();
@@ -123,13 +125,14 @@ impl Lane {
             match ahead {
                 Some(job) if job.until <= now || next.until <= now => return Err(job.hung()),
                 None if next.until <= now => return Err(next.clone().hung()),
-                // Another job had its turn meanwhile, and is still within its time.
+                // Another job has started in the meantime and is still within its deadline.
                 _ => {}
             }
         }
     }
 
-    /// Hands `job` to the thread. The turn is held, so the channel is empty and this never blocks.
+    /// Sends `job` to the thread, starting it if necessary. Never blocks, because the caller holds the queue lock and
+    /// the channel is therefore empty.
     fn send(&self, job: Job) -> Result<(), LaneError> {
         let mut thread = lock(&self.thread);
         let job = match thread.as_ref() {
@@ -147,14 +150,14 @@ impl Lane {
             let lane = self.name.clone();
             return Err(LaneError::Thread { lane, source });
         }
-        // The receiver lives in the thread that has just been started.
+        // The send cannot fail, because the new thread holds the receiver.
         drop(jobs.send(job));
         *thread = Some(jobs);
         Ok(())
     }
 }
 
-/// Does the jobs that come. Whoever sends one holds the lock, so none comes to a thread that is ending.
+/// The thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting thread.
 fn work(inbox: &Receiver<Job>, own: &Weak<Mutex<Option<SyncSender<Job>>>>) {
     loop {
         match inbox.recv_timeout(SPARE) {
@@ -178,7 +181,7 @@ fn work(inbox: &Receiver<Job>, own: &Weak<Mutex<Option<SyncSender<Job>>>>) {
     }
 }
 
-/// The state in a mutex is replaced whole, so a panic elsewhere cannot have left it half-written.
+/// Locks a mutex and ignores poisoning. The values are replaced whole, so a panic cannot leave them half-written.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,10 @@
-//! The share: a StorageBox, or any CIFS server, mounted by the agent itself.
+//! The share: a StorageBox or any other CIFS server, which the agent mounts itself.
 //!
-//! [`ShareStep`] is what the driver uses: look, act, open. It calls mount(2) directly, without mount.cifs: it
-//! resolves the name, tries the port, and passes the password in the system call's data, nowhere else. It never
-//! mounts over anything, detaches nothing but its own dead mount, and never blocks its caller: whatever may
-//! hang runs in a [`lane`], one thread each, with a deadline. An agent that may not mount asks for it ([`request`]).
+//! The reconciler uses [`ShareStep`] to check, mount and open the share. The step calls `mount(2)` directly, without
+//! `mount.cifs`: it resolves the host name, tests the port, and passes the password only in the system call's data.
+//! When reconciling, it never mounts over another mount and detaches only its own dead mount. It never blocks its
+//! caller, because every call that may hang runs with a deadline on an I/O worker ([`lane`]). An agent that is not
+//! allowed to mount uses the mount helper ([`request`]).
 //!
 //! ```text
 //!   look ── mountinfo ── probe (statfs, one readdir)      Absent ─┐

@@ -1,5 +1,5 @@
-//! The system calls of the share step behind a small trait, so that tests can put any answer in their place.
-//! Every method may block, without end on a hanging share: call them in a lane.
+//! The system calls of the share step, behind a trait so that tests can fake them. Every method may block indefinitely
+//! on a hung share, so call them on an I/O worker.
 
 use std::fs;
 use std::path::Path;
@@ -11,31 +11,32 @@ use super::cifs::Request;
 use super::dir::{self, DirError, ShareDir};
 use super::mountinfo::Mount;
 
-/// What the share step asks of the kernel.
+/// The kernel operations that the share step needs.
 pub trait Mounter: Send + Sync {
-    /// The mount that one sees at `mountpoint`.
+    /// Returns the mount that is visible at `mountpoint`.
     ///
     /// # Errors
-    /// There is none, or the table of mounts cannot be read.
+    /// Fails if there is none or the mount table cannot be read.
     fn mount_at(&self, mountpoint: &Path) -> Result<Mount, DirError>;
 
-    /// Does `mount`, seen at `mountpoint`, answer?
+    /// Checks that `mount`, which was observed at `mountpoint`, responds.
     fn probe(&self, mountpoint: &Path, mount: &Mount) -> Result<(), DirError>;
 
-    /// Makes the mountpoint's directory if it is missing.
+    /// Creates the mountpoint directory if it is missing.
     fn create(&self, mountpoint: &Path) -> Result<(), DirError>;
 
-    /// mount(2).
+    /// Calls `mount(2)`.
     fn mount(&self, request: &Request) -> Result<(), Errno>;
 
-    /// umount2(2), lazily: it does not wait for a dead server.
+    /// Unmounts lazily with `umount2(2)`, which does not wait for a dead server.
     fn detach(&self, mountpoint: &Path) -> Result<(), Errno>;
 
-    /// Has the kernel a cifs file system, or a module of it? `true` if that cannot be told.
+    /// Returns whether the kernel has cifs loaded or available as a module. Returns `true` if that cannot be
+    /// determined.
     fn has_cifs(&self) -> bool;
 }
 
-/// The kernel itself.
+/// The implementation that makes real system calls.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Kernel;
 
@@ -53,7 +54,7 @@ impl Mounter for Kernel {
     }
 
     fn mount(&self, request: &Request) -> Result<(), Errno> {
-        // The kernel loads the module by itself.
+        // The kernel loads the cifs module automatically.
         rustix::mount::mount(
             request.source.as_str(),
             &request.target,
@@ -75,7 +76,8 @@ impl Mounter for Kernel {
     }
 }
 
-/// `filesystems`: /proc/filesystems; `modules`: modules.dep, if this machine shows it.
+/// Returns whether cifs may be available, given the contents of `/proc/filesystems` and, if it is readable,
+/// `modules.dep`.
 fn knows_cifs(filesystems: &str, modules: Option<&str>) -> bool {
     let loaded = filesystems.lines().any(|line| line.split_whitespace().next_back() == Some("cifs"));
     let is_cifs = |line: &str| {
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cifs_is_loaded_or_a_module_or_cannot_be_told() {
+    fn cifs_counts_as_available_if_loaded_a_module_or_undeterminable() {
         let loaded = "nodev\tproc\n\text4\nnodev\tcifs\n";
         let without = "nodev\tproc\n\text4\n";
         let module = "kernel/fs/smb/client/cifs.ko.xz: kernel/fs/netfs/netfs.ko.xz\n";

@@ -1,4 +1,4 @@
-//! What is mounted where: a pure parser of /proc/self/mountinfo, and the question which mount one sees at a path.
+//! Parses `/proc/self/mountinfo` and determines which mount is visible at a path.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 /// One line of mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// The mount's id, the same as statx(2) gives for a descriptor on it; may be used again after an unmount.
+    /// Mount id, as `statx(2)` reports it for a descriptor on this mount. It may be reused after an unmount.
     pub id: u64,
-    /// Id of the mount it lies on.
+    /// Id of the parent mount.
     pub parent: u64,
     pub mountpoint: PathBuf,
-    /// Type of the file system, `cifs` for one.
+    /// File system type, such as `cifs`.
     pub fstype: String,
-    /// What is mounted: a device, `//host/share`, or any word.
+    /// Mount source: a device, `//host/share` or an arbitrary name.
     pub source: String,
     /// Options of this mount, comma-separated.
     pub options: String,
-    /// Options of the file system, comma-separated; cifs leaves its password out.
+    /// Options of the file system, comma-separated. cifs omits the password.
     pub super_options: String,
 }
 
-/// All mounts that `text`, the contents of a mountinfo file, tells of; a line of another shape is passed over.
+/// Parses the contents of a mountinfo file. Malformed lines are skipped.
 pub fn parse(text: &[u8]) -> Vec<Mount> {
     text.split(|&byte| byte == b'\n').filter_map(parse_line).collect()
 }
 
-/// The mount that a process sees at exactly `path`, of several the topmost; `None`: no mount begins there.
+/// Returns the topmost visible mount at exactly `path`, or `None` if `path` is not a mountpoint.
 ///
-/// It is looked for as the kernel does, from mount to mount along the path: one at the very same path may lie hidden
-/// below a mount at a directory on the way, as in the view that systemd makes for a service.
+/// The lookup follows the mounts along the path, as the kernel does. A mount at `path` can be hidden by a mount on a
+/// parent directory, which happens in the namespace that systemd creates for a service.
 pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     let is_first =
         |mount: &Mount| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
@@ -38,7 +38,7 @@ pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     let mut way: Vec<_> = path.ancestors().collect();
     way.reverse();
     for place in way {
-        // No more can be stacked than there are, whatever the text says.
+        // Limit the loop to the number of mounts, in case the input contains a cycle.
         for _ in mounts {
             let follows = |mount: &&Mount| match at {
                 Some(at) => mount.parent == at.id && mount.id != at.id,
@@ -53,7 +53,7 @@ pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     at.filter(|mount| mount.mountpoint == path)
 }
 
-/// `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`
+/// Parses a line such as `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`.
 fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|&byte| byte == b' ');
     let id = number(fields.next()?)?;
@@ -124,7 +124,7 @@ nonsense\n\
 42 41 0:37 / /mnt/forest rw - tmpfs middle rw";
 
     #[test]
-    fn reads_lines_with_escapes_tags_and_an_empty_source() {
+    fn parser_handles_escapes_tags_and_an_empty_source() {
         let mounts = parse(TEXT);
         assert_eq!(mounts.len(), 5);
         assert_eq!(
@@ -143,7 +143,7 @@ nonsense\n\
     }
 
     #[test]
-    fn the_topmost_of_stacked_mounts_is_seen() {
+    fn topmost_of_stacked_mounts_is_visible() {
         let mounts = parse(TEXT);
         let id = |path: &str| topmost(&mounts, Path::new(path)).map(|mount| mount.id);
         assert_eq!(id("/mnt/forest"), Some(44));
@@ -153,12 +153,12 @@ nonsense\n\
     }
 
     #[test]
-    fn a_mount_below_another_on_the_way_is_not_seen() {
+    fn mount_hidden_by_a_mount_on_a_parent_directory_is_not_visible() {
         let text = b"184 150 254:0 / / ro - ext4 r rw\n205 184 254:0 /mnt /mnt rw - ext4 r rw\n\
             225 205 0:33 / /mnt/forest rw - cifs seen rw\n224 184 0:33 / /mnt/forest rw - cifs hidden rw\n";
         let mounts = parse(text);
         assert_eq!(topmost(&mounts, Path::new("/mnt/forest")).map(|mount| mount.id), Some(225));
-        // As seen from a root that is no mount itself.
+        // The view from a root directory that is not itself a mountpoint.
         let mounts = parse(b"225 205 0:33 / /mnt/forest rw - cifs seen rw\n");
         assert_eq!(topmost(&mounts, Path::new("/mnt/forest")).map(|mount| mount.id), Some(225));
         let round = parse(b"1 2 0:1 / / rw - a b c\n2 1 0:1 / / rw - a b c\n");
@@ -166,7 +166,7 @@ nonsense\n\
     }
 
     #[test]
-    fn reads_this_machine() {
+    fn parser_finds_proc_in_the_real_mountinfo() {
         let mounts = parse(&std::fs::read("/proc/self/mountinfo").unwrap());
         let proc = topmost(&mounts, Path::new("/proc")).unwrap();
         assert_eq!(proc.fstype, "proc");
@@ -174,7 +174,7 @@ nonsense\n\
 
     proptest! {
         #[test]
-        fn any_path_survives_the_kernels_escaping(name in prop::collection::vec(1_u8..=255, 1..40)) {
+        fn any_path_round_trips_through_kernel_escaping(name in prop::collection::vec(1_u8..=255, 1..40)) {
             let mut escaped = String::new();
             let mut line = b"9 1 0:1 / /".to_vec();
             for &byte in &name {
@@ -193,7 +193,7 @@ nonsense\n\
         }
 
         #[test]
-        fn never_panics(text in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn parser_never_panics_on_arbitrary_bytes(text in prop::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(parse(&text).len() <= 200);
         }
     }

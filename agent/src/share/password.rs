@@ -1,4 +1,4 @@
-//! The share's password: read from a file that only its owner can read, and handed on as a secret.
+//! Reads the share's password from a file that only its owner can read, and returns it as a secret.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use forest_core::secret::Secret;
 use crate::fault::Fault;
 use crate::files::private_text;
 
-/// What cifs takes, in bytes.
+/// Maximum password length that cifs accepts, in bytes.
 const LONGEST: usize = 512;
 
-/// Reads the password in `path`, without its last newline.
+/// Reads the password in `path`, without its trailing newline.
 ///
 /// # Errors
-/// `share_password_file`, with the command that helps: missing, unreadable, readable to others, empty, too long,
-/// or not text.
+/// Fails with `share_password_file` if the file is missing, unreadable, readable by others, empty, too long or not one
+/// line of text. The message says how to fix it.
 pub fn read(path: &Path) -> Result<Secret, Fault> {
     let fault = |problem: &str| {
         let message = format!("the share's password file {} {problem}", path.display());
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_all_but_the_last_newline() {
+    fn only_the_trailing_newline_is_stripped() {
         for (content, password) in
             [("s3cret\n", "s3cret"), ("s3cret", "s3cret"), ("s3cret\r\n", "s3cret"), (" a,b,, \n", " a,b,, ")]
         {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_others_can_read_and_says_the_command() {
+    fn file_readable_by_others_is_rejected_with_a_chmod_hint() {
         for mode in [0o640, 0o604, 0o644, 0o660] {
             let message = problem(b"s3cret\n", mode);
             assert!(
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_password() {
+    fn empty_multiline_binary_or_overlong_password_is_rejected() {
         assert!(problem(b"", 0o600).contains("is empty"));
         assert!(problem(b"\n", 0o600).contains("is empty"));
         assert!(problem(b"s3cret\nmore\n", 0o600).contains("one line"));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn names_a_missing_file_a_directory_and_a_pipe() {
+    fn missing_file_directory_and_pipe_are_rejected_with_the_cause() {
         let dir = tempfile::tempdir().unwrap();
         let missing = read(&dir.path().join("no")).unwrap_err();
         assert!(missing.message.contains("is missing"), "{missing}");

@@ -1,5 +1,6 @@
-//! The share is mounted by a process of its own, which alone may mount (`forest-share.service`); the agent asks it at a
-//! socket. There is nothing to say: what is to be mounted stands in agent.yaml. The answer is one JSON object.
+//! Protocol between the agent and the mount helper (`forest-share.service`), the only process that is allowed to mount.
+//! Connecting to the helper's socket is the whole request, because the helper reads the share from `agent.yaml`. The
+//! response is one JSON object.
 
 use std::io::Write;
 use std::path::Path;
@@ -13,12 +14,12 @@ use tokio::time::timeout;
 
 use crate::fault::Fault;
 
-/// Longer than a mount takes by its own deadlines, with a server that has several addresses.
+/// Request timeout. It exceeds the helper's own timeouts, even for a server with several addresses.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// No answer is longer.
+/// Maximum response size in bytes.
 const LONGEST: u64 = 64 << 10;
 
-/// What came of it.
+/// The helper's response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Answer {
@@ -26,10 +27,10 @@ enum Answer {
     Failed { reason: String, message: String, advice: Option<String>, public: Option<String> },
 }
 
-/// Asks at `socket` that the share be mounted; what is there then, in words.
+/// Asks the helper at `socket` to mount the share, and returns a description of the mount.
 ///
 /// # Errors
-/// What the one who mounts says, or `share_mount_failed` where it does not answer.
+/// Returns the helper's fault, or `share_mount_failed` if the helper gives no valid response.
 pub async fn ask(socket: &Path) -> Result<String, Fault> {
     let asked = async {
         let stream = UnixStream::connect(socket).await?;
@@ -56,10 +57,10 @@ pub async fn ask(socket: &Path) -> Result<String, Fault> {
     }
 }
 
-/// Tells who asked how it went.
+/// Sends the result of a mount to the requester.
 ///
 /// # Errors
-/// Nobody listens any more.
+/// Fails if the requester has disconnected.
 pub fn answer(asker: &mut impl Write, result: Result<String, Fault>) -> std::io::Result<()> {
     let answer = match result {
         Ok(what) => Answer::Mounted(what),
@@ -92,14 +93,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fault_arrives_as_it_was_said() {
+    async fn result_and_fault_reach_the_requester_unchanged() {
         assert_eq!(told(Some(Ok("it is there".into()))).await, Ok("it is there".into()));
         let fault = Fault::new(Reason::ShareWrongPassword, "no").advise("another").withhold("hidden");
         assert_eq!(told(Some(Err(fault.clone()))).await, Err(fault));
     }
 
     #[tokio::test]
-    async fn one_who_does_not_answer_is_named() {
+    async fn missing_or_unresponsive_helper_is_named_in_the_error() {
         for fault in [told(None).await.unwrap_err(), ask(Path::new("/nowhere/socket")).await.unwrap_err()] {
             assert_eq!(fault.reason, Reason::ShareMountFailed);
             assert!(fault.message.contains("socket") && fault.remedy().contains("forest-share"), "{fault}");

@@ -1,4 +1,4 @@
-//! From the share's host to the addresses to try. mount(2) resolves no names: the kernel wants `ip=`.
+//! Resolves the share's host to a list of addresses, because `mount(2)` does not resolve names and needs `ip=`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -10,16 +10,16 @@ use forest_core::reason::Reason;
 use super::lane::Lane;
 use crate::fault::{Fault, chain};
 
-/// Asks a name service; may block.
+/// A name resolver. Calls may block.
 pub trait Resolver: Send + Sync {
-    /// All addresses of `host`, each with `port`, best first.
+    /// Returns all addresses of `host`, each with `port`, in order of preference.
     ///
     /// # Errors
-    /// The name is not known, or nobody answers.
+    /// Fails if the name is unknown or the name service does not respond.
     fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
 }
 
-/// The system's own: /etc/hosts, DNS, whatever nsswitch.conf says.
+/// The system resolver: `/etc/hosts`, DNS or whatever `nsswitch.conf` configures.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemResolver;
 
@@ -29,11 +29,11 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// The addresses of `host`, IPv6 before IPv4, otherwise in the order of the answer; an IP literal is its own
-/// answer. The resolver runs in `lane`: a name service that does not answer costs one thread.
+/// Returns the addresses of `host`, IPv6 first and otherwise in the resolver's order. An IP literal is returned without
+/// a lookup. The resolver runs on the I/O worker `lane`, so a hung name service costs only one thread.
 ///
 /// # Errors
-/// `share_name_not_resolved`.
+/// Fails with `share_name_not_resolved` if the lookup fails, times out or returns no address.
 pub async fn addresses(
     lane: &Lane,
     resolver: Arc<dyn Resolver>,
@@ -92,14 +92,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn literals_pass_and_ask_nobody() {
+    async fn ip_literals_bypass_the_resolver() {
         let nobody = || Err(io::ErrorKind::NotFound);
         assert_eq!(ask("192.0.2.1", nobody()).await.unwrap(), ["192.0.2.1:445"]);
         assert_eq!(ask("2001:db8::1", nobody()).await.unwrap(), ["[2001:db8::1]:445"]);
     }
 
     #[tokio::test]
-    async fn ipv6_comes_first_and_nothing_twice() {
+    async fn addresses_are_deduplicated_with_ipv6_first() {
         let answer = vec!["192.0.2.1:445", "[2001:db8::2]:445", "[2001:db8::1]:445", "192.0.2.1:445"];
         assert_eq!(
             ask("box.example", Ok(answer)).await.unwrap(),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unknown_name_and_an_empty_answer_are_told() {
+    async fn unknown_name_and_empty_result_fail_as_not_resolved() {
         for answer in [Err(io::ErrorKind::NotFound), Ok(vec![])] {
             let fault = ask("box.invalid", answer).await.unwrap_err();
             assert_eq!(fault.reason, Reason::ShareNameNotResolved);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_knows_its_own_name() {
+    fn system_resolver_resolves_localhost() {
         let found = SystemResolver.resolve("localhost", 445).unwrap();
         assert!(found.iter().all(|address| address.ip().is_loopback() && address.port() == 445));
         assert!(!found.is_empty());

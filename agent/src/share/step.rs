@@ -1,4 +1,4 @@
-//! The share step: is the share mounted, does it answer, and what to do if not.
+//! The share step: checks that the share is mounted and responds, and mounts it if necessary.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,14 +22,14 @@ use super::{errno, password};
 use crate::fault::{Fault, chain};
 use crate::settings::Share;
 
-/// How long each part may take.
+/// Timeouts of the step's operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// A look at the mounted share, or opening it.
+    /// Timeout for probing or opening the mounted share.
     pub look: Duration,
     pub resolve: Duration,
     pub connect: Duration,
-    /// One mount(2). One that takes longer is not lost: the next look finds what it mounted.
+    /// Timeout for one `mount(2)`. A slower call is not lost, because the next check finds its mount.
     pub mount: Duration,
 }
 
@@ -44,7 +44,7 @@ impl Default for Limits {
     }
 }
 
-/// A share that is mounted and answers.
+/// Result of a successful probe of the mounted share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Look {
     pub mount: Mount,
@@ -52,13 +52,13 @@ pub struct Look {
 }
 
 impl Look {
-    /// What is mounted where.
+    /// Describes the source and the mountpoint.
     pub fn in_words(&self) -> String {
         format!("{} is mounted at {}", self.mount.source, self.mount.mountpoint.display())
     }
 }
 
-/// The step. Its parts run one at a time each: looks, names, mounts.
+/// The share step. Probes, name lookups and mounts each have their own I/O worker, which runs one call at a time.
 pub struct ShareStep {
     share: Arc<Share>,
     kernel: Arc<dyn Mounter>,
@@ -74,7 +74,7 @@ impl ShareStep {
         Self::with(share, Arc::new(Kernel), Arc::new(SystemResolver), Limits::default())
     }
 
-    /// The step with other system calls, another name service, other limits.
+    /// Creates the step with custom system calls, resolver and timeouts.
     pub fn with(share: Share, kernel: Arc<dyn Mounter>, resolver: Arc<dyn Resolver>, limits: Limits) -> Self {
         Self {
             share: Arc::new(share),
@@ -87,11 +87,11 @@ impl ShareStep {
         }
     }
 
-    /// Is anything mounted at the mountpoint, and does it answer?
+    /// Checks that a file system is mounted at the mountpoint and responds.
     ///
     /// # Errors
-    /// `share_not_mounted`, `share_hung`, `share_dead`, `share_permission`; where it hangs because its server is
-    /// not to be had, `share_unreachable` or `share_name_not_resolved`.
+    /// Fails with `share_not_mounted`, `share_hung`, `share_dead` or `share_permission`. If the mount hangs because its
+    /// server cannot be reached, fails with `share_unreachable` or `share_name_not_resolved`.
     pub async fn look(&self) -> Result<Look, Fault> {
         match self.see().await {
             Ok(Seen::Alive(look)) => Ok(look),
@@ -102,8 +102,8 @@ impl ShareStep {
         }
     }
 
-    /// Why our own mount hangs: a server that cannot be reached is the nearer cause, and another thing to put right
-    /// than one that does not answer.
+    /// Diagnoses why the agent's own mount hangs. An unreachable server is reported as the cause, because it needs a
+    /// different fix from a server that is reachable but unresponsive.
     async fn behind(&self, hung: Fault) -> Fault {
         if !self.stands().await {
             return hung;
@@ -117,7 +117,7 @@ impl ShareStep {
         Fault { message: format!("{}: {}", hung.message, cause.message), ..cause }
     }
 
-    /// Is the agent's own mount there? Asks the table of mounts, never the share.
+    /// Returns whether the agent's own mount is present. Reads only the mount table, never the share.
     async fn stands(&self) -> bool {
         let (kernel, mountpoint) = (Arc::clone(&self.kernel), self.share.mountpoint.clone());
         let job = move || kernel.mount_at(&mountpoint);
@@ -125,11 +125,11 @@ impl ShareStep {
         matches!(mounted, Ok(Ok(mount)) if self.is_ours(&mount))
     }
 
-    /// Takes the agent's own mount away, dead or alive, and its directory; says whether it was there. Anything else at
-    /// the mountpoint is left as it is.
+    /// Detaches the agent's own mount, dead or not, and removes its directory. Returns whether the mount was present.
+    /// Any other mount is left alone.
     ///
     /// # Errors
-    /// `share_mount_failed` with what the kernel says.
+    /// Fails with `share_mount_failed` and the kernel's error if the unmount fails.
     pub async fn detach(&self) -> Result<bool, Fault> {
         if !self.stands().await {
             return Ok(false);
@@ -138,7 +138,7 @@ impl ShareStep {
         let job = move || kernel.detach(&mountpoint).map(|()| std::fs::remove_dir(&mountpoint));
         let done = self.mounts.run("detaching the share", self.limits.mount, job).await;
         match done.map_err(|err| self.lane_fault(&err))? {
-            // A directory with something in it stays.
+            // A failure to remove the directory is ignored, because it may not be empty.
             Ok(_) => Ok(true),
             Err(errno) => {
                 let message = format!("failed to detach {}: {errno}", self.share.mountpoint.display());
@@ -147,10 +147,10 @@ impl ShareStep {
         }
     }
 
-    /// Takes every CIFS mount away that stands at the mountpoint, whoever's, dead or alive.
+    /// Detaches every CIFS mount at the mountpoint, dead or not, including those that the agent did not create.
     ///
     /// # Errors
-    /// `share_mount_failed` with what the kernel says.
+    /// Fails with `share_mount_failed` and the kernel's error if an unmount fails.
     pub async fn detach_all(&self) -> Result<(), Fault> {
         let (kernel, mountpoint) = (Arc::clone(&self.kernel), self.share.mountpoint.clone());
         let job = move || {
@@ -168,7 +168,7 @@ impl ShareStep {
         })
     }
 
-    /// Does any address of the server accept a connection?
+    /// Checks that at least one of the server's addresses accepts a connection.
     async fn reach(&self) -> Result<(), Fault> {
         let mut refused = Vec::new();
         for address in self.addresses().await? {
@@ -180,11 +180,11 @@ impl ShareStep {
         Err(self.unreachable(&refused))
     }
 
-    /// Mounts the share where nothing is mounted, and mounts it anew where the agent's own mount is dead and its
-    /// server can be reached; then looks again. Anything else at the mountpoint is left as it is.
+    /// Mounts the share if nothing is mounted, or remounts it if the agent's own mount is dead and the server is
+    /// reachable. Then checks the share again. Any other mount is left alone.
     ///
     /// # Errors
-    /// Each way in which that can fail has its reason, see [`errno::mount_reason`].
+    /// Each kind of failure has its own reason code (see [`errno::mount_reason`]).
     pub async fn act(&self) -> Result<Look, Fault> {
         let dead = match self.see().await? {
             Seen::Alive(look) => return Ok(look),
@@ -196,10 +196,11 @@ impl ShareStep {
         self.look().await
     }
 
-    /// What [`Self::act`] would meet before it mounts, looked at and not done: password, kernel, name, port.
+    /// Checks the prerequisites of [`Self::act`] without mounting: the password, kernel support, name resolution and
+    /// the port.
     ///
     /// # Errors
-    /// The first that would fail.
+    /// Returns the first failure.
     pub async fn preflight(&self) -> Result<(), Fault> {
         self.password().await?;
         let kernel = Arc::clone(&self.kernel);
@@ -218,10 +219,11 @@ impl ShareStep {
         Err(self.unreachable(&refused))
     }
 
-    /// The directory `below` the root of the share, as a descriptor whose mount was verified; empty: the root.
+    /// Opens the directory `below` the share's root as a descriptor with a verified mount. An empty path opens the
+    /// root.
     ///
     /// # Errors
-    /// Nothing is mounted; it hangs; it refuses.
+    /// Fails if nothing is mounted, the share hangs or the directory cannot be opened.
     pub async fn open(&self, below: &Path) -> Result<ShareDir, Fault> {
         let mountpoint = self.share.mountpoint.clone();
         let what = format!("opening {}", mountpoint.join(below).display());
@@ -247,7 +249,8 @@ impl ShareStep {
             .map_err(|err| self.lane_fault(&err))?
     }
 
-    /// Tries each address in turn. `dead`: our mount to detach first, once its server has answered.
+    /// Tries to mount from each address in turn. `dead` is the agent's dead mount, which is detached only once the
+    /// server accepts a connection.
     async fn mount(&self, dead: Option<Mount>) -> Result<(), Fault> {
         let password = self.password().await?;
         let mut refused = Vec::new();
@@ -292,7 +295,7 @@ impl ShareStep {
         resolve::addresses(&self.names, resolver, &self.share.host, port, self.limits.resolve).await
     }
 
-    /// The kernel's own attempt would take far longer to tell less.
+    /// Tests the TCP port first, because the kernel's own attempt takes much longer to fail and reports less.
     async fn connect(&self, address: SocketAddr) -> Result<(), String> {
         match timeout(self.limits.connect, TcpStream::connect(address)).await {
             Ok(Ok(_)) => Ok(()),
@@ -310,7 +313,7 @@ impl ShareStep {
         Fault::new(reason, message)
     }
 
-    /// Is this what the settings want mounted?
+    /// Returns whether `mount` is the configured share.
     pub fn is_ours(&self, mount: &Mount) -> bool {
         let source = cifs::source(&self.share);
         is_cifs(mount) && mount.source.trim_end_matches('/') == source.trim_end_matches('/')

@@ -14,7 +14,7 @@ use crate::engine::writer::Writer;
 use crate::node::Limits;
 use crate::removal::{Removal, RemovalMarker};
 
-/// Settings of grove-node-1, all of whose directories are `dir`.
+/// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.
 pub(crate) fn settings(dir: &Path) -> Settings {
     let text = "{forest_id: grove, node_id: grove-node-1}";
     let mut settings = Settings::parse(text, Path::new("agent.yaml")).unwrap();
@@ -68,7 +68,7 @@ fn state_files_match_the_current_format_version() {
 }
 
 #[test]
-fn what_another_node_has_left_here_says_nothing() {
+fn state_file_of_another_node_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let marker = RemovalMarker::new(&settings(dir.path()));
     marker.note("2026-11-22T20:16:55Z").unwrap();

@@ -1,4 +1,5 @@
-//! Step `address`: the address that this node gives to its peers, and all others from which it may send to them.
+//! Step `address`: determines the address that this node advertises to its peers, and its other possible source
+//! addresses.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +20,7 @@ use crate::node::{Fact, Place, Seen};
 use crate::settings::{AddressChoice, Settings};
 use crate::steps::{Look, Looked, Step};
 
-/// For so long after a boot addresses may still come, one family after the other.
+/// Time after boot during which addresses may still appear, one address family after another.
 const STARTING: Duration = Duration::from_secs(120);
 
 /// Takes the address from the settings or from this machine's interfaces.
@@ -30,22 +31,23 @@ pub struct AddressStep {
 }
 
 impl AddressStep {
-    /// For this node, which others know by its entry in `known`, if it has one there.
+    /// Creates the step. It prefers the address in this node's entry in `known`, if there is one.
     pub fn new(settings: &Arc<Settings>, known: Option<&Registry>) -> Self {
         let home = Home::at(known.and_then(|known| known_by(settings, known)));
         Self { settings: Arc::clone(settings), home: Arc::new(Mutex::new(home)) }
     }
 
-    /// The same for a command that looks once.
+    /// Creates the step for a command that checks only once.
     pub fn seen_once(settings: &Arc<Settings>, known: Option<&Registry>) -> Self {
         let home = Home::seen_once(known.and_then(|known| known_by(settings, known)));
         Self { settings: Arc::clone(settings), home: Arc::new(Mutex::new(home)) }
     }
 
-    /// Where the node is now, its peers as `registry` has them; and why there, for a person.
+    /// Returns the node's current addresses, given the peers in `registry`, and a human-readable reason for the choice.
     ///
     /// # Errors
-    /// `address_none`, naming the addresses that were passed over.
+    /// Fails with `address_none` if the kernel cannot be queried or no address is usable. The message lists the
+    /// rejected addresses.
     pub fn find(&self, registry: Option<&Registry>) -> Result<(Place, String), Fault> {
         let peers = registry.map(|registry| peers(&self.settings, registry)).unwrap_or_default();
         match self.settings.address {
@@ -69,12 +71,12 @@ fn placed(network: &Network, Choice { address, why }: Choice) -> (Place, String)
     (Place { address, sends_from: senders(network, address).into() }, why)
 }
 
-/// The address that a person gave: it counts even where the kernel cannot be asked, and where no interface has it.
+/// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
 fn given(address: Address, peers: Vec<IpAddr>) -> (Place, String) {
     let why = format!("{address}: given in agent.yaml");
     match kernel::network(peers) {
         Ok(network) => {
-            // The whole of 127.0.0.0/8 is every machine's own, whatever its interfaces say.
+            // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
             let is_here = address.ip().is_loopback() || network.has(address);
             let elsewhere = if is_here { "" } else { "; no interface of this machine has it" };
             placed(&network, Choice { address, why: why + elsewhere })
@@ -92,13 +94,13 @@ fn unasked(err: &std::io::Error) -> Fault {
         .advise("let the agent open sockets of AF_NETLINK, as its unit does, or set `address` in agent.yaml")
 }
 
-/// Where the other nodes take routes.
+/// Returns the IP addresses of the other nodes.
 fn peers(settings: &Settings, registry: &Registry) -> Vec<IpAddr> {
     let others = registry.followed(&settings.forest, &settings.node).others;
     others.iter().map(|node| node.address.ip()).collect()
 }
 
-/// The address in this node's own entry; another instance's is none of ours.
+/// Returns the address in this node's registry entry, unless another instance wrote that entry.
 fn known_by(settings: &Settings, registry: &Registry) -> Option<Address> {
     let entries = registry.entries(&settings.forest);
     let own = entries.iter().find(|entry| entry.id == settings.node.as_str())?;

@@ -1,5 +1,5 @@
-//! Step `binaries`: the engine's executable is there, is for this machine, and is the one that was asked for; so are its
-//! files. The witness's executable is fetched in the same way, by the step that starts it.
+//! Step `binaries`: ensures that the engine binary exists, fits this machine and has the configured digest, and that
+//! the engine's files are in place. The step that starts the witness fetches its binary with the same code.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,16 +22,16 @@ use crate::settings::{Download, Settings};
 use crate::share::lane::Lane;
 use crate::steps::{Look, Looked, Step};
 
-/// How long copying from a file may take: it may lie on the share, where the binaries travel.
+/// Timeout for copying a file. It is long because the source may be on the share.
 const COPY: Duration = Duration::from_secs(240);
 
 #[derive(Clone)]
 pub struct BinariesStep {
     binary: PathBuf,
     download: Option<Download>,
-    /// The mountpoint of the share on which the download lies, where it does.
+    /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
-    /// Of the engine; the witness has none.
+    /// The engine's files. `None` when this step fetches another binary, such as the witness's.
     files: Option<EngineFiles>,
     inspector: Arc<Mutex<Inspector>>,
     copies: Arc<Lane>,
@@ -44,7 +44,7 @@ impl BinariesStep {
         Self { files: Some(files), ..Self::of(settings, engine.binary.clone(), engine.download.clone()) }
     }
 
-    /// For an executable at `binary`, fetched from `download` where that is given.
+    /// Creates the step for the executable at `binary`, which is fetched from `download` if that is given.
     pub fn of(settings: &Settings, binary: PathBuf, download: Option<Download>) -> Self {
         let source = download.as_ref().and_then(|download| file_path(&download.url));
         let on_share =
@@ -60,7 +60,7 @@ impl BinariesStep {
         }
     }
 
-    /// The same, as if the share were there already: for saying what would be done.
+    /// Makes the step assume that the share is mounted, for a dry run.
     pub fn once_mounted(self) -> Self {
         Self { share: None, files: self.files.map(EngineFiles::once_mounted), ..self }
     }
@@ -73,7 +73,7 @@ impl BinariesStep {
         inspector.look(&self.binary, sha256).fault(&self.binary).is_none()
     }
 
-    /// How the executable stands, and which file it is. Blocks while a changed file is hashed.
+    /// Checks the binary and returns the result with the file's identity. Blocks while a changed file is hashed.
     pub(super) fn compare(&self, seen: &Seen) -> (Result<Look, Fault>, Option<FileIdentity>) {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let state = self.inspector.lock().unwrap_or_else(PoisonError::into_inner).look(&self.binary, sha256);
@@ -84,7 +84,7 @@ impl BinariesStep {
                 files.map(|due| due.map_or(Look::Stands(self.binary.display().to_string()), Look::Differs))
             }
             Some(fault) if let Some(share) = away => Err(fault.advise(waits(share))),
-            // Whatever stands in the way, the right file in its place puts it right.
+            // Downloading the correct file fixes any problem with the existing one.
             Some(fault) if self.download.is_some() => Ok(Look::Differs(fault)),
             Some(fault) => Err(fault),
         };
@@ -137,7 +137,8 @@ async fn fetch(copies: &Lane, download: Download, binary: PathBuf) -> Result<(),
     copied.map_err(|err| Fault::new(Reason::DownloadFailed, chain(&err)))?
 }
 
-/// A try would fail, and make the next one wait.
+/// Returns the remedy for an unavailable share. No download is attempted then, because its failure would delay the next
+/// attempt.
 fn waits(share: &Path) -> String {
     format!("bring the share at {} back, on which its download lies", share.display())
 }
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_lies_on_the_share_waits_for_the_share() {
+    async fn download_from_the_share_waits_until_the_share_is_mounted() {
         let away = Seen::default();
         let dir = tempfile::tempdir().unwrap();
         let there = Seen { dir: Some(Arc::new(ShareDir::plain(dir.path()).unwrap())), ..Seen::default() };

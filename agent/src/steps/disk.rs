@@ -1,5 +1,5 @@
-//! Work on this machine's own disk, off the async threads: a disk that stalls must hold up neither the driver nor
-//! its answers. How long a look may take at most is the driver's to say.
+//! Runs local disk I/O off the async threads, so that a stalled disk blocks neither the reconciler nor HTTP responses.
+//! The reconciler sets the timeout for a check.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 
 use crate::fault::{Fault, SUDO};
 
-/// Runs `work` in a thread for blocking calls.
+/// Runs `work` on the blocking thread pool.
 pub(super) async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
@@ -17,10 +17,10 @@ pub(super) async fn off_thread<T: Send + 'static>(
     ended.unwrap_or_else(|err| Err(Fault::new(Reason::StateDir, format!("a step ended badly: {err}"))))
 }
 
-/// May files be made in `dir`, which may be missing itself? Then its nearest parent that is there counts.
+/// Checks that files can be created in `dir`. If `dir` does not exist, its nearest existing ancestor is checked.
 ///
 /// # Errors
-/// `reason`, naming what stands in the way.
+/// Fails with `reason` and the path that is not a writable directory.
 pub fn can_make(dir: &Path, reason: Reason) -> Result<(), Fault> {
     let there = dir.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("/"));
     let path = there.display();
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_in_the_way_of_a_directory_is_named() {
+    fn error_names_the_file_that_blocks_a_directory() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(can_make(&dir.path().join("a/b/c"), Reason::DataDir), Ok(()));
         std::fs::write(dir.path().join("a"), "").unwrap();

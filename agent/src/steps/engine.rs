@@ -1,6 +1,7 @@
-//! Step `engine`: the engine's supervisor wants what should run, from a configuration that was tested.
+//! Step `engine`: sends the engine's supervisor the command to run, with a validated configuration.
 //!
-//! `wanted` says what should be, `found` what is; `decide`, pure, says what is next, and `act` carries that out.
+//! The submodules compute the desired state, collect the actual state, decide the next action with a pure function, and
+//! apply that action.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -34,11 +35,11 @@ mod renewal;
 mod swap;
 mod wanted;
 
-/// The step. What it wants goes to the driver, which tells the supervisor.
+/// The `engine` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct EngineStep {
     settings: Arc<Settings>,
-    /// The nats-server in NimsForest's place; beside an engine that is one, the witness's.
+    /// The binary of NimsForest's standby server, or of the witness if the engine is a nats-server.
     server: ServerProgram,
     inside: Inside,
     keeper: SecretsKeeper,
@@ -78,11 +79,11 @@ impl EngineStep {
     }
 
     fn want(&self, want: Want) {
-        // Nobody listens only while the agent ends.
+        // Sending fails only while the agent is shutting down.
         let _ = self.wants.send((ChildName::Engine, want));
     }
 
-    /// What should be, how it stands, and what is to be noted. Writes nothing, and blocks.
+    /// Returns the desired state, the decision and the facts to persist. Blocks, but writes nothing.
     fn compare(
         &self,
         seen: &Seen,
@@ -98,7 +99,7 @@ impl EngineStep {
         let displaced = self.keeper.displaced(&seen).await;
         let (step, known) = (self.clone(), seen.clone());
         let compared = off_thread(move || {
-            // First: the next configuration is not this server's yet.
+            // Read this first, because the next configuration does not apply to the running server yet.
             let encrypts = known.engine.pid.map(|_| routes_use_tls(&step.settings));
             Ok((encrypts, step.compare(&known, displaced)))
         })
@@ -115,7 +116,7 @@ impl EngineStep {
         looked.noting(move || notes.into_iter().try_for_each(|note| self.note(note)).map(|()| Vec::new()))
     }
 
-    /// Writes down what an agent that comes after this one is to know.
+    /// Persists a fact for later runs of the agent.
     fn note(&self, note: Note) -> Result<(), Fault> {
         let settings = &*self.settings;
         match note {

@@ -1,5 +1,7 @@
-//! The engine's files: forest.yaml and what it names, copied to where NimsForest is told that they are. Each comes by
-//! its digest, which agent.yaml has: what others can write on the share is no script here.
+//! Copies the engine's files (`forest.yaml` and the files it refers to) to the directory where NimsForest expects them.
+//!
+//! Each file is verified against its digest in `agent.yaml`, so write access to the share is not enough to run a script
+//! on the node.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -16,7 +18,7 @@ use crate::fault::{Fault, chain};
 use crate::files::{open_passage, private_dir, put, put_for_group};
 use crate::settings::{File, Settings};
 
-/// No file of text is larger, in bytes.
+/// Maximum size of an engine file in bytes.
 const MOST: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
@@ -24,7 +26,7 @@ pub(super) struct EngineFiles {
     files: Vec<File>,
     dir: PathBuf,
     user: Option<String>,
-    /// The mountpoint of the share on which one of them lies.
+    /// The share's mount point, if any of the files is copied from the share.
     share: Option<PathBuf>,
 }
 
@@ -36,17 +38,17 @@ impl EngineFiles {
         Self { files, dir: gifts::dir(settings), user: engine.user.clone(), share }
     }
 
-    /// The same, as if the share were there already.
+    /// Makes the check assume that the share is mounted, for a dry run.
     pub(super) fn once_mounted(self) -> Self {
         Self { share: None, ..self }
     }
 
-    /// Where they are put.
+    /// Returns the destination directory.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What is to be done about them; a fault where that waits for the share. Blocks.
+    /// Returns the first difference from the desired files, or an error if fixing it must wait for the share. Blocks.
     pub(super) fn compare(&self, has_share: bool) -> Result<Option<Fault>, Fault> {
         match (self.due()?, self.share.as_ref().filter(|_| !has_share)) {
             (Some(fault), Some(share)) => {
@@ -58,7 +60,7 @@ impl EngineFiles {
         }
     }
 
-    /// What is missing, or too much. Blocks.
+    /// Returns a fault for the first file that is missing, wrong or unwanted. Blocks.
     fn due(&self) -> Result<Option<Fault>, Fault> {
         let group = self.group()?;
         let fault = |what: String| Some(Fault::new(Reason::EngineFiles, what));
@@ -72,7 +74,7 @@ impl EngineFiles {
         Ok(strange.first().and_then(|path| fault(format!("{} is not wanted any more", path.display()))))
     }
 
-    /// Puts them there, and takes away what is not among them. Blocks, also on the share.
+    /// Copies the desired files and deletes all others. Blocks, possibly on the share.
     pub(super) fn make_so(&self) -> Result<(), Fault> {
         let group = self.group()?;
         for file in &self.files {
@@ -89,7 +91,7 @@ impl EngineFiles {
         strange.iter().try_for_each(|path| gone(path).map_err(|err| failed("remove", path, &err)))
     }
 
-    /// Whose group reads them, where another user runs the engine.
+    /// Returns the group that must be able to read the files, if the engine runs as another user.
     fn group(&self) -> Result<Option<u32>, Fault> {
         match self.files.is_empty() {
             true => Ok(None),
@@ -107,7 +109,7 @@ impl EngineFiles {
         }
         let dir = path.parent().unwrap_or(&self.dir);
         let made = private_dir(dir).and_then(|()| match group {
-            // From its own directory on, each on the way.
+            // Make each directory from the destination directory down to the file traversable.
             Some(group) => {
                 let mut ours = dir.ancestors().take_while(|dir| dir.starts_with(&self.dir));
                 ours.try_for_each(open_passage)?;
@@ -118,7 +120,7 @@ impl EngineFiles {
         made.map_err(|err| Fault::new(Reason::StateDir, chain(&err)))
     }
 
-    /// What lies there and is none of them, nor on the way to one.
+    /// Returns the paths in the destination directory that are neither a desired file nor a parent of one.
     fn strangers(&self) -> io::Result<Vec<PathBuf>> {
         let (mut found, mut dirs) = (Vec::new(), vec![self.dir.clone()]);
         while let Some(dir) = dirs.pop() {
@@ -168,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_come_by_their_digest_alone_and_go_when_they_are_not_wanted() {
+    fn files_are_copied_only_with_a_matching_digest_and_deleted_when_unwanted() {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("source");
         let files = |wanted: &[(&str, &str)]| {

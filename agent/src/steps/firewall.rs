@@ -1,4 +1,4 @@
-//! Step `firewall`: the node's own firewall lets in whom it should, and follows the registry.
+//! Step `firewall`: keeps the node's firewall rules in sync with the settings and the registry.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use crate::steps::{Look, Looked, Step};
 pub struct FirewallStep {
     settings: Arc<Settings>,
     keeper: Keeper,
-    /// Nothing of ours is there any more, and nobody but this step would put it there.
+    /// Set once the agent's rules are known to be absent. Only this step adds them, so no further check is needed.
     cleared: Arc<AtomicBool>,
 }
 
-/// What is wanted of the firewall.
+/// The desired firewall state.
 enum Wanted {
     Rules(Policy),
-    /// None of our rules, and why.
+    /// The agent should have no rules, for this reason.
     Nothing(&'static str),
 }
 
@@ -75,7 +75,7 @@ impl FirewallStep {
         let facts = vec![Fact::FirewallRules(u64::try_from(found.rules()).ok())];
         if !found.stands() {
             let fault = Fault::new(Reason::FirewallDiffers, found.changes(self.keeper.tag()));
-            // It names addresses of other nodes.
+            // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.withhold(Reason::FirewallDiffers.meaning().trim());
             return Looked::with(Ok(Look::Differs(fault)), facts);
         }
@@ -98,7 +98,7 @@ impl FirewallStep {
                 self.cleared.store(true, Ordering::Relaxed);
                 stands()
             }
-            // Who cannot look cannot have put anything there.
+            // An agent that cannot read the firewall cannot have added rules either.
             Err(fault) if is_out_of_reach(&fault) => stands(),
             Err(fault) => Err(fault),
         }
@@ -115,9 +115,10 @@ impl FirewallStep {
     }
 }
 
-/// Takes out everything that this node's agent ever put into the firewall, and touches nothing else; says whether
-/// there was anything. For a node that leaves. An agent that runs here takes its rules out itself once it sees
-/// that the node was removed, and would put them back before.
+/// Removes all firewall rules of this node's agent, and no others. Returns whether there were any.
+///
+/// This is for a node that leaves. A running agent removes its rules itself once it observes that the node was removed,
+/// and would restore them until then.
 pub async fn take_out(settings: &Settings, tools: Arc<dyn Tools>) -> Result<bool, Fault> {
     match keeper(settings, tools).take_out().await {
         Err(fault) if is_out_of_reach(&fault) && !settings.firewall.manage => Ok(false),

@@ -1,4 +1,4 @@
-//! Step `front`: where clients from outside have keys, a server takes them; where nobody has one, none runs.
+//! Step `front`: runs the ingress server while any external client has a key, and stops it otherwise.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -32,7 +32,7 @@ use crate::node::{ChildName, ChildView, Fact, Seen, Wants};
 use crate::settings::{EngineKind, Settings};
 use crate::steps::{Look, Looked, Step, Verdict};
 
-/// The step. What it wants goes to the driver, which tells the front's supervisor.
+/// The ingress step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct FrontStep {
     settings: Arc<Settings>,
@@ -44,53 +44,53 @@ pub struct FrontStep {
     memory: Arc<Mutex<Memory>>,
 }
 
-/// It answers within milliseconds unless the machine is in trouble.
+/// Timeout for the server's greeting. It takes milliseconds on a healthy machine.
 const ANSWER: Duration = Duration::from_secs(2);
-/// Nodes replace theirs one after the other, so long apart: clients go to the next one meanwhile.
+/// Delay between the restarts on consecutive nodes, so that clients can move to another ingress server.
 const APART: Duration = Duration::from_secs(3);
-/// So much of its log is looked through for its last words, in bytes.
+/// Number of bytes at the end of the log that are searched for the last error.
 const TAIL: u64 = 8192;
 
-/// What was done last, and seen.
+/// In-memory record of the step's previous actions and observations.
 #[derive(Default)]
 struct Memory {
     asked: Option<Want>,
-    /// What it reads at its start, and has read if it runs.
+    /// The configuration that the running server has loaded, or that it will load at its start.
     read: Option<Config>,
-    /// The process that does not answer, and since when.
+    /// Pid of an unresponsive server, and the time of its first failed probe.
     silent: Option<(u32, Instant)>,
-    /// What it can be told only by another process, and since when.
+    /// A configuration that requires a restart, and the time since which it has been pending.
     due: Option<(Config, Instant)>,
 }
 
-/// How the next configuration gets to the process that runs.
+/// The way to apply a new configuration to the running process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// It has it already, or none runs.
+    /// Nothing is needed, because the process already has it or none is running.
     None,
     Reload,
     Replace,
 }
 
-/// What should be.
+/// The ingress server's desired state.
 enum Wanted {
-    /// Nobody knows: what runs is left alone.
+    /// The desired state is not known yet. A running server is left alone.
     Unknown,
-    /// None runs, for this reason.
+    /// No server should run, for this reason.
     Nobody(&'static str),
     Run(Box<Planned>, Clients),
 }
 
-/// What is to be done.
+/// The action to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Deed {
     Stop,
-    /// It runs by what is planned, and has read that.
+    /// Run the server and make it load the planned configuration.
     Run,
 }
 
 impl FrontStep {
-    /// The step for this node; `program` is the witness's.
+    /// Creates the step. `program` is the same binary that the witness uses.
     pub fn new(
         settings: Arc<Settings>,
         program: ServerProgram,
@@ -108,11 +108,11 @@ impl FrontStep {
 
     fn want(&self, want: Want) {
         self.memory().asked = Some(want.clone());
-        // Nobody listens only while the agent ends.
+        // Sending fails only while the agent is shutting down.
         let _ = self.wants.send((ChildName::Front, want));
     }
 
-    /// What should be, by what was seen. Writes nothing, and blocks.
+    /// Computes the desired state from the observed state. Blocks, but writes nothing.
     fn wanted(&self, seen: &Seen) -> Result<Wanted, Fault> {
         let Some(secrets) = seen.secrets.as_ref().map(|read| &read.secrets) else {
             return Ok(Wanted::Unknown);
@@ -147,7 +147,7 @@ impl FrontStep {
         Ok(Wanted::Run(Box::new(plan.planned()), clients))
     }
 
-    /// How it stands. Writes nothing, and blocks.
+    /// Compares the actual state with the desired state. Blocks, but writes nothing.
     fn compare(&self, seen: &Seen) -> Result<(Wanted, Verdict<Deed>), Fault> {
         let wanted = self.wanted(seen)?;
         let verdict = match &wanted {
@@ -172,7 +172,7 @@ impl FrontStep {
         Ok((wanted, verdict))
     }
 
-    /// How the process `pid` comes to know what is planned.
+    /// Returns how to apply the planned configuration to the process `pid`.
     fn way(&self, planned: &Planned, pid: Option<u32>) -> Result<Way, Fault> {
         let program = &planned.command.program;
         self.versions.supported(program, EngineKind::NatsServer)?;
@@ -188,7 +188,8 @@ impl FrontStep {
         if silent.is_some_and(is_silent) || runs_another(pid, program) {
             return Ok(Way::Replace);
         }
-        // One that an earlier agent has started knows what is written, unless that agent died while it told it.
+        // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
+        // died during a reload.
         let was_told = is_new && planned.is_written() && !planned.has_draft();
         if was_told || read.as_ref() == Some(&planned.text) {
             return Ok(Way::None);
@@ -197,7 +198,7 @@ impl FrontStep {
         Ok(if keeps_routes { Way::Reload } else { Way::Replace })
     }
 
-    /// Have the nodes before this one had their time?
+    /// Returns whether the restart delay for the nodes that precede this one has passed.
     fn has_turn(&self, planned: &Planned, seen: &Seen) -> bool {
         let mut memory = self.memory();
         if memory.due.as_ref().is_none_or(|(text, _)| *text != planned.text) {
@@ -227,7 +228,7 @@ impl FrontStep {
         Looked::with(result, vec![Fact::Outside(outside), Fact::Carried(ChildName::Front, carried)])
     }
 
-    /// Does it take clients?
+    /// Checks that the server accepts client connections.
     async fn answers(&self, front: ChildView) -> Result<(), Fault> {
         let at = self.settings.front_listen().client;
         let name = cluster::front::name(&self.settings.node);
@@ -265,7 +266,7 @@ impl FrontStep {
 
     async fn run(&self, planned: Planned, clients: &Clients, seen: &Seen) -> Result<String, Fault> {
         if seen.front.active && seen.front.pid.is_none() {
-            // Nobody could tell what it has read.
+            // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
             return Err(Fault::new(Reason::OutsideClosed, "the front starts, and then hears what is new"));
         }
         self.program.fetch(seen).await?;
@@ -286,14 +287,15 @@ impl FrontStep {
                 reload(pid, &self.settings.state_dir.join("log/front.log")).await?;
             }
             (Way::Replace, Some(pid)) => {
-                // Not what is wanted of it for good. The next starts at once.
+                // These are one-off requests, so they are not remembered as the desired state. The next process starts
+                // immediately.
                 for want in [Want::Excuse { pid }, Want::Replace { pid }] {
                     let _ = self.wants.send((ChildName::Front, want));
                 }
             }
             _ => {}
         }
-        // An agent that dies before this leaves it, and so the next one knows.
+        // Delete the draft last. If the agent dies before this, the leftover draft marks the update as incomplete.
         drop(draft);
         self.memory().read = Some(planned.text);
         Ok(format!("the front lets in {}", users(clients.users.len())))
@@ -304,7 +306,7 @@ fn closed(message: &str) -> Fault {
     Fault::new(Reason::OutsideClosed, message)
 }
 
-/// What others have written and nobody understands is named.
+/// Fails with the names of any client entries that could not be parsed.
 fn makes_sense(clients: &Clients) -> Result<(), Fault> {
     if clients.unreadable.is_empty() {
         return Ok(());
@@ -316,7 +318,7 @@ fn makes_sense(clients: &Clients) -> Result<(), Fault> {
     Err(fault.advise("morpheus user remove FOREST NAME, then user add"))
 }
 
-/// What a server complained of last.
+/// Returns the last error or fatal message in a server log.
 fn last_words(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let from = file.metadata().ok()?.len().saturating_sub(TAIL);
@@ -343,7 +345,7 @@ fn runs(front: ChildView, is_prepared: bool, count: usize) -> Verdict<Deed> {
         _ if !is_prepared || front.stopped => {
             Verdict::Due(fault("the front has not heard yet whom it is to let in"), Deed::Run)
         }
-        // Whether it answers is asked next.
+        // The caller checks next whether the server responds.
         _ => Verdict::Stands(format!("{} can come in from outside", users(count))),
     }
 }
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_nobody_needs_is_stopped_whoever_started_it() {
+    fn unneeded_ingress_server_is_stopped_even_if_a_previous_agent_started_it() {
         assert_eq!(deed(&absent(ChildView::default(), false, "")), None);
         assert_eq!(deed(&absent(LIVES, false, "")), Some(Deed::Stop));
         assert_eq!(deed(&absent(LIVES, true, "")), Some(Deed::Stop), "it has not ended yet");
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn one_stands_once_it_has_read_what_is_written() {
+    fn ingress_server_is_in_sync_once_it_has_loaded_its_configuration() {
         assert_eq!(deed(&runs(LIVES, false, 1)), Some(Deed::Run));
         assert_eq!(deed(&runs(ENDED, true, 1)), Some(Deed::Run), "it was stopped before");
         assert!(matches!(runs(LIVES, true, 1), Verdict::Stands(_)));

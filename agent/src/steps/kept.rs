@@ -1,5 +1,5 @@
-//! What the agent keeps over reboots of what it saw: the last good registry, and that it was removed. What the shared
-//! registry has lost comes back from here.
+//! The registry cache: persists the last good registry and this node's removal across reboots. Data that the shared
+//! registry has lost is restored from it.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use crate::files::put;
 use crate::removal::RemovalMarker;
 use crate::settings::Settings;
 
-/// Both files, in state_dir.
+/// The cached registry and the removal marker, both in `state_dir`.
 #[derive(Debug, Clone)]
 pub struct Kept {
     registry: PathBuf,
@@ -23,7 +23,7 @@ pub struct Kept {
     last: Arc<Mutex<Last>>,
 }
 
-/// What was seen last, and what was said, so that it is not said twice.
+/// The last observed registry, and the last write error so that it is logged only once.
 #[derive(Debug, Default)]
 struct Last {
     registry: Option<Arc<Registry>>,
@@ -47,12 +47,13 @@ impl Kept {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The registry as it was last seen, perhaps by an earlier life.
+    /// Returns the last observed registry, which may come from a previous agent run.
     pub fn registry(&self) -> Option<Arc<Registry>> {
         self.last().registry.clone()
     }
 
-    /// The same, where this node has its place in it: then the shared one is its successor.
+    /// Returns the cached registry if it has an entry for this node. The shared registry must then be a later version
+    /// of it.
     pub fn known(&self) -> Option<Arc<Registry>> {
         let has_me = |registry: &Arc<Registry>| {
             registry.entries(&self.forest).iter().any(|entry| entry.id == self.node.as_str())
@@ -60,12 +61,12 @@ impl Kept {
         self.registry().filter(has_me)
     }
 
-    /// Since when this node is removed, as an earlier life noted, or the registry that it kept says.
+    /// Returns when this node was removed, according to the removal marker or the cached registry.
     pub fn marked(&self) -> Option<String> {
         self.marker.since().or_else(|| self.registry()?.tombstone(&self.forest, &self.node))
     }
 
-    /// Since when the node is removed: by the `tombstone` that was read, or by the marker that an earlier one left.
+    /// Returns when this node was removed, according to `tombstone` or else the marker left by an earlier tombstone.
     pub(super) async fn removed(&self, tombstone: Option<String>) -> Option<String> {
         let marker = self.marker.clone();
         match tombstone {
@@ -74,14 +75,14 @@ impl Kept {
         }
     }
 
-    /// This is the shared registry now.
+    /// Updates the in-memory copy of the shared registry.
     pub(super) fn saw(&self, registry: Registry) {
         self.last().registry = Some(Arc::new(registry));
     }
 
-    /// Keeps the registry's text, and since when this node is removed. Blocks.
+    /// Persists the registry's text and the time of this node's removal. Blocks.
     pub(super) fn keep(&self, text: Option<&[u8]>, removed: Option<&str>) {
-        // Whatever was done to the file meanwhile.
+        // Compare with the file itself, because it may have been changed or deleted.
         let due = text.filter(|text| !std::fs::read(&self.registry).is_ok_and(|found| found == *text));
         if let Some(text) = due {
             let complaint = put(&self.registry, text, 0o600).err().map(|err| chain(&err));

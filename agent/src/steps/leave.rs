@@ -1,4 +1,4 @@
-//! Step `leave`: who is to leave the forest goes on leaving, and who stays takes out the one that has left.
+//! Step `leave`: advances this node's own leave, or removes another node that has left.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -33,14 +33,14 @@ use crate::settings::{EngineKind, Settings};
 use crate::share::ShareDir;
 use crate::steps::{Look, Looked, Step};
 
-/// How long the meta leader may take to do as it is told.
+/// Timeout for a request to the meta leader.
 const ORDER: Duration = Duration::from_secs(5);
 
-/// Votes that are missing for so long are missing: an agent that has just begun has not asked yet, and a group may be
-/// electing.
+/// Time for which voters must be missing before a leave is refused. A newly started agent has not probed them yet, and
+/// an election may be in progress.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The step.
+/// The `leave` step.
 #[derive(Clone)]
 pub struct LeaveStep {
     settings: Arc<Settings>,
@@ -50,22 +50,22 @@ pub struct LeaveStep {
     link: Arc<Mutex<Link>>,
     remover: Remover,
     mover: Arc<Mutex<Mover>>,
-    /// Since when those who stay would be too few.
+    /// The time since which too few voters would remain.
     too_few: Arc<std::sync::Mutex<Option<Instant>>>,
 }
 
-/// What is to be done here.
+/// The pending work of this step.
 enum Due {
     Nothing(&'static str),
-    /// The node was taken out, which is what it wanted: its store makes way, and that is noted.
+    /// The node has been removed as requested. Move its store aside and record the result.
     Settle(Box<Intent>),
-    /// The same, once its engine has ended.
+    /// The node has been removed as requested, but its engine must stop first.
     SettleLater,
-    /// By the record.
+    /// Follow the leave plan, which is derived from the cluster record.
     Go(Box<Go>),
 }
 
-/// What is next, and what that rests on.
+/// The next action and the inputs that it was derived from.
 struct Go {
     next: Next,
     intent: Option<Intent>,
@@ -73,7 +73,7 @@ struct Go {
 }
 
 impl LeaveStep {
-    /// The step for this node.
+    /// Creates the step for this node.
     #[must_use]
     pub fn new(settings: Arc<Settings>, registrar: Registrar, keeper: SecretsKeeper) -> Self {
         let file = IntentFile::new(&settings);
@@ -238,7 +238,7 @@ impl LeaveStep {
         Ok(format!("this node stays: {message}"))
     }
 
-    /// Moves what lies here alone; when all is elsewhere, this node gives up leading, then ends its engine.
+    /// Evacuates this node. When that is done, it steps down as meta leader and records that its engine should stop.
     async fn empty(&self, seen: &Seen, intent: Option<Intent>, record: &Record) -> Result<String, Fault> {
         let mut intent = intent.unwrap_or_else(|| self.file.request(false));
         let stay = staying(&seen.followed().names(), record);
@@ -293,7 +293,8 @@ impl LeaveStep {
         off_thread(move || file.write(&intent)).await
     }
 
-    /// The store makes way for an empty one, should the node come back: the group knows this one no more.
+    /// Finishes the leave and moves the store aside. A returning node needs an empty store, because the meta group no
+    /// longer knows this one.
     fn settle(&self, mut intent: Intent) -> Result<String, Fault> {
         OwnStore::new(&self.settings).forget()?;
         let aside = store::set_aside(&self.settings.engine.data_dir, "left")?;
@@ -306,7 +307,7 @@ impl LeaveStep {
     }
 }
 
-/// Nobody is refused for votes that are missing since a moment alone. `too_few`: since when they are. Pure.
+/// Turns a quorum refusal into a wait until it has lasted for the timeout. `too_few` tracks when it began. Pure.
 fn patiently(next: Next, too_few: &mut Option<Instant>, now: Instant) -> Next {
     if !matches!(next, Next::Refuse(Refusal::Quorum { .. })) {
         *too_few = None;

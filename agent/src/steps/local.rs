@@ -1,4 +1,4 @@
-//! Steps on this machine's own disk: node-info.json and JetStream's directory.
+//! Steps that manage local files: `node-info.json` and the JetStream directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ use crate::node::Seen;
 use crate::settings::Settings;
 use crate::steps::{Look, Looked, Step};
 
-/// Step `node_info`: node-info.json says who we are. NimsForest and people read it, so it is mode 0644.
+/// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
+/// operators read it.
 #[derive(Debug, Clone)]
 pub struct NodeInfoStep {
     path: PathBuf,
@@ -26,12 +27,13 @@ pub struct NodeInfoStep {
 }
 
 impl NodeInfoStep {
-    /// For the file at `path`.
+    /// Creates the step for the file at `path`.
     pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
         Self { path, forest, node }
     }
 
-    /// What is to be written, and why the file cannot be kept, if so; `None` if it stands.
+    /// Returns the text to write, with the parse error if the existing file is unusable. Returns `None` if the file is
+    /// in sync.
     fn due(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
         let fresh = |why| Ok(Some((node_info::fresh(&self.forest, &self.node), why)));
         match std::fs::read(&self.path) {
@@ -90,8 +92,8 @@ impl Step for NodeInfoStep {
     }
 }
 
-/// Step `data_dir`: JetStream's directory is there, is one that this process may write into, and holds no other store
-/// than this node's.
+/// Step `data_dir`: ensures that the JetStream directory exists, is writable, and holds no store other than this
+/// node's.
 #[derive(Debug, Clone)]
 pub struct DataDirStep {
     path: PathBuf,
@@ -103,10 +105,11 @@ impl DataDirStep {
         Self { path: settings.engine.data_dir.clone(), store: OwnStore::new(settings) }
     }
 
-    /// `serves`: does the engine run?
+    /// Checks the directory and the store's identity. `serves` says whether the engine is running.
     fn compare(&self, serves: bool) -> Result<Look, Fault> {
         let there = self.compare_directory()?;
-        // Also where it is not there: what is made below a mountpoint would be taken for the store.
+        // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
+        // the store.
         let marked = self.store.check()?;
         Ok(match there {
             Look::Stands(_) if serves && !marked => {
@@ -128,7 +131,7 @@ impl DataDirStep {
                 Ok(()) => Ok(Look::Stands(path.to_string())),
                 Err(err) => {
                     let fault = Fault::new(Reason::DataDir, format!("{path} cannot be written: {err}"));
-                    // By the unit, which lets the agent write where agent.yaml said when it was made.
+                    // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
                     let closed = err == rustix::io::Errno::ROFS;
                     Err(if closed { fault.advise("run `forest-agent install` again") } else { fault })
                 }
@@ -150,7 +153,7 @@ impl Step for DataDirStep {
     fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
         let (path, store) = (self.path.clone(), self.store.clone());
         let make = move || {
-            // It may have changed since it was looked at.
+            // The store may have changed since the check.
             store.check()?;
             let made = parent_dir(&path).and_then(|()| private_dir(&path));
             made.map_err(|err| Fault::new(Reason::DataDir, chain(&err)))?;
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_info_is_written_once_and_kept_with_the_keys_of_others() {
+    async fn node_info_is_written_and_updates_preserve_unknown_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/node-info.json");
         let step = NodeInfoStep::new(path.clone(), "grove".parse().unwrap(), "grove-node-1".parse().unwrap());
@@ -195,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_in_the_place_of_the_data_dir_is_named() {
+    async fn data_dir_is_created_and_a_file_in_its_place_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jetstream");
         let text = format!(

@@ -1,4 +1,5 @@
-//! The steps of `run`, each a look and an act; [`all`] puts them together for the driver and for `check`.
+//! The reconcile steps of `run`, each with a check and an apply. [`all`] assembles them for the reconciler and for
+//! `check`.
 
 mod address;
 mod binaries;
@@ -51,29 +52,29 @@ pub use step::{Look, Looked, Step, StepName, Verdict};
 pub use take_over::TakeOverStep;
 pub use witness::WitnessStep;
 
-/// Steps in their order.
+/// The steps in execution order.
 pub type Steps = Vec<(StepName, Arc<dyn Step>)>;
 
-/// What the steps are made with, beside the settings.
+/// The dependencies of the steps, other than the settings.
 pub struct Means<'a> {
     pub limits: Limits,
-    /// What earlier lives of the agent have kept of the registry.
+    /// The registry cache from previous agent runs.
     pub kept: Kept,
-    /// Where programs are looked up.
+    /// The `PATH` in which binaries are searched.
     pub path: Option<&'a OsStr>,
     pub versions: &'a Versions,
-    /// Where the share's mounting is asked for, where this process may not.
+    /// Socket of the mount helper, if this process is not allowed to mount the share itself.
     pub share_socket: Option<&'a Path>,
 }
 
-/// Every step for this node, in order, for the daemon. What they want of the children goes to `wants`. Beside them the lane in
-/// which the registry is updated.
+/// Builds all steps for the daemon, in order, and also returns the I/O worker that updates the registry. The steps send
+/// the desired state of child processes to `wants`.
 pub fn all(settings: &Arc<Settings>, means: Means<'_>, wants: &Wants) -> (Steps, Arc<Lane>) {
     let address = AddressStep::new(settings, means.kept.registry().as_deref());
     make(settings, means, wants, address, BinariesStep::new(settings))
 }
 
-/// The same for a command that looks once: nothing is waited for, and what lies on the share is as good as there.
+/// Builds all steps for a command that checks only once. These steps do not wait, and assume that the share is mounted.
 pub fn to_look_at(settings: &Arc<Settings>, means: Means<'_>) -> Steps {
     let address = AddressStep::seen_once(settings, means.kept.registry().as_deref());
     let nobody = tokio::sync::mpsc::unbounded_channel().0;
@@ -125,9 +126,10 @@ fn make(
     (steps, updates)
 }
 
-/// What tells this installation from another with the same id: a digest of machine-id and state_dir. A machine
-/// that was built anew has another machine-id; two agents on one machine have different state directories. Where
-/// there is no machine-id the id of the installation counts too, once the daemon has made it.
+/// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.
+///
+/// A rebuilt machine has a new machine id, and two agents on one machine have different state directories. Without a
+/// machine id, the digest also includes the installation id once the daemon has created it.
 pub fn instance(state_dir: &Path) -> String {
     digest(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default(), state_dir)
 }
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_machine_id_the_installations_own_counts() {
+    fn instance_includes_the_installation_id_only_without_a_machine_id() {
         let dir = tempfile::tempdir().unwrap();
         for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
             let _ = std::fs::remove_file(dir.path().join("instance"));

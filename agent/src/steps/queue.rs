@@ -1,5 +1,7 @@
-//! Where this machine's lock of the registry's queue lies: one file for each share, however many agents use it, for
-//! on CIFS a second opener of the lock file on the share drops the first one's lock. Looks, and makes nothing.
+//! Computes the path of the local lock for the registry's update queue. Creates nothing.
+//!
+//! All agents on a machine use one lock file per share, because on CIFS a second process that opens the lock file on
+//! the share drops the first one's lock.
 
 use std::path::{Path, PathBuf};
 
@@ -8,11 +10,11 @@ use rustix::fs::Access;
 
 use crate::settings::Settings;
 
-/// Where locks of the whole machine lie.
+/// Directory for machine-wide locks.
 const LOCKS: &str = "/run/lock";
 
-/// The lock's path, by what is mounted and where in it the registry lies. No call goes to the share itself, which
-/// may hang.
+/// Returns the lock's path, derived from the share's source and the registry's location on it. This never accesses the
+/// share, which may hang.
 pub fn path(settings: &Settings) -> PathBuf {
     let dir = settings.registry.parent().unwrap_or(Path::new(""));
     let identity = match &settings.share {
@@ -27,7 +29,7 @@ pub fn path(settings: &Settings) -> PathBuf {
     dir.join(format!("registry-queue-{name}.lock"))
 }
 
-/// The directory for all agents of this user, where it is, or can be made to be, this user's alone.
+/// Returns the lock directory shared by this user's agents, if only this user can write to it or it can be created.
 fn of_machine(locks: &Path) -> Option<PathBuf> {
     use std::os::unix::fs::MetadataExt;
 
@@ -48,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machines_directory_is_used_only_where_it_is_ours_alone() {
+    fn machine_lock_directory_is_used_only_if_no_other_user_can_write_to_it() {
         let locks = tempfile::tempdir().unwrap();
         let dir = locks.path().join("forest-agent");
         assert_eq!(of_machine(locks.path()).as_ref(), Some(&dir));
@@ -66,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_of_one_share_have_one_lock() {
+    fn agents_on_the_same_share_use_the_same_lock() {
         let of = |mountpoint: &str, source: &str| {
             let text = format!(
                 "forest_id: grove\nnode_id: grove-node-1\nregistry: {mountpoint}/a/registry.json\n\

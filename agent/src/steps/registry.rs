@@ -1,4 +1,4 @@
-//! Step `registry`: this node's entry stands in the registry, and the registry is one.
+//! Step `registry`: ensures that the registry is intact and has an up-to-date entry for this node.
 
 use std::convert::Infallible;
 use std::os::fd::AsFd;
@@ -33,13 +33,13 @@ use overruled::Overruled;
 mod others;
 mod overruled;
 
-/// How long a read may take; a torn one is tried again for two seconds in it.
+/// Timeout for a read. It includes two seconds of retries after a torn read.
 pub(super) const READ: Duration = Duration::from_secs(5);
-/// Rounds of asking the entries in the way whether they live. Others may appear between two rounds.
+/// Maximum rounds of probing conflicting entries for liveness. New conflicts may appear between rounds.
 const PROBE_ROUNDS: usize = 4;
 
-/// The registry as one node meets it: what it may claim there, and how to get at it. Shared by the daemon and by
-/// `forest-agent register`.
+/// One node's client for reading the registry and registering in it. Used by both the daemon and `forest-agent
+/// register`.
 #[derive(Debug, Clone)]
 pub struct Registrar {
     pub(super) settings: Arc<Settings>,
@@ -49,21 +49,21 @@ pub struct Registrar {
     pub(super) reads: Arc<Lane>,
     pub(super) updates: Arc<Lane>,
     overruled: Arc<Mutex<Overruled>>,
-    /// Has the entry stood as it should since this process began?
+    /// Whether the entry has been in sync at any time since this process started.
     stood: Arc<AtomicBool>,
 }
 
-/// What a claim did.
+/// The result of a registration.
 #[derive(Debug, Clone)]
 pub struct Claimed {
     pub action: Action,
     pub entry: Value,
-    /// What was put right on the way, in words.
+    /// Description of any repair that was made to the registry.
     pub restored: Option<String>,
 }
 
 impl Registrar {
-    /// For this node. `reads` is the lane of the looks, so that one thread alone ever hangs there.
+    /// Creates the client. `reads` is the I/O worker shared by all checks, so a hung share blocks only one thread.
     pub fn new(settings: Arc<Settings>, limits: Limits, reads: Arc<Lane>) -> Self {
         let queue = Arc::new(Queue::new(super::queue::path(&settings)));
         let instance = super::instance(&settings.state_dir).into();
@@ -83,10 +83,11 @@ impl Registrar {
         Ok(FsDoor::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
     }
 
-    /// Reads the registry, and what lies beside it of corrupt copies.
+    /// Reads the registry and lists the quarantined corrupt copies next to it.
     ///
     /// # Errors
-    /// `registry_hung`, or why it cannot be read.
+    /// Fails with `registry_hung` on a timeout, or if the directory cannot be opened. Read errors are in the inner
+    /// result.
     pub async fn read(
         &self,
         dir: &ShareDir,
@@ -101,10 +102,10 @@ impl Registrar {
         self.reads.run(&what, READ, read).await.map_err(|err| hung(&err))
     }
 
-    /// What claiming the entry would do to `registry`, once the entries in its way have been asked.
+    /// Returns the change that registering would make to `registry`, after probing any conflicting entries.
     ///
     /// # Errors
-    /// `removed`, `id_conflict`, `address_conflict`.
+    /// Fails with `removed`, `id_conflict` or `address_conflict` if the node cannot register.
     pub async fn plan(&self, registry: &Registry, place: &Place) -> Result<(Change, Probes), Fault> {
         let mut probes = Probes::default();
         for _ in 0..PROBE_ROUNDS {
@@ -116,11 +117,11 @@ impl Registrar {
         Err(restless())
     }
 
-    /// Puts the entry into the registry, by the whole algorithm, and whatever the registry has lost of what is `known`
-    /// here; makes a missing registry where the directory is certainly the right one.
+    /// Writes this node's entry with the full update algorithm, and restores anything from `known` that the registry
+    /// has lost. A missing registry is created only if the directory is certainly the right one.
     ///
     /// # Errors
-    /// Why it could not be done; nothing is lost then.
+    /// Fails if the registration is refused or the update fails. No data is lost in that case.
     pub async fn register(
         &self,
         dir: &ShareDir,
@@ -144,16 +145,16 @@ impl Registrar {
         Err(restless())
     }
 
-    /// Puts a corrupt registry right, and claims nothing: before the forest's secrets are known.
+    /// Repairs a corrupt registry without registering. Used before the forest's secrets are known.
     async fn settle(&self, dir: &ShareDir) -> Result<String, Fault> {
         let outcome = self.change(dir, |_| None).await?;
         Ok(restored(&outcome).unwrap_or_else(|| "the registry is as it was".to_owned()))
     }
 
-    /// Changes the registry by the whole algorithm; a missing one is not made.
+    /// Applies `change` with the full update algorithm. A missing registry is not created.
     ///
     /// # Errors
-    /// Why it could not be done; nothing is lost then.
+    /// Fails if the update fails or times out. No data is lost in that case.
     pub async fn change(
         &self,
         dir: &ShareDir,
@@ -173,7 +174,7 @@ impl Registrar {
         settled.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), chain(&err)))
     }
 
-    /// One update; `Err` inside: these entries are to be asked first.
+    /// Makes one update attempt. The inner `Err` lists conflicting entries that must be probed first.
     async fn update(
         &self,
         dir: &ShareDir,
@@ -184,7 +185,7 @@ impl Registrar {
         let (limits, files, settings) = (self.limits.clone(), self.files(), Arc::clone(&self.settings));
         let owner = Owner::current(&format!("forest-agent {}", self.settings.node));
         let what = format!("updating {}", self.settings.registry.display());
-        // It gives up by itself; bad bytes have a time of their own in it.
+        // The update has its own timeout, and handling corrupt content takes additional time.
         let deadline = 2 * limits.give_up + 4 * limits.stale;
         let job = move || {
             let (mut action, mut entry) = (Action::None, Value::Null);
@@ -193,7 +194,8 @@ impl Registrar {
             let options = UpdateOptions { create_missing, files, intent: Some(claim.intent()) };
             let change = |registry: &Registry| {
                 let change = registry::claim(registry, &claim)?;
-                // Found done at a later look, it was done by this very update, or for it.
+                // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
+                // this update.
                 if change.action != Action::None || action == Action::None {
                     action = change.action;
                 }
@@ -228,7 +230,7 @@ impl Registrar {
                 cluster: listen.cluster.port(),
                 monitor: listen.monitor.port(),
                 health: listen.health.port(),
-                // Told with the version: a new node's entry changes once more then, and not twice.
+                // Report this together with the version, so that a new node's entry is updated once instead of twice.
                 https: written.map(|_| certificate::file(&self.settings).exists()).filter(|there| *there),
             },
             engine_version: written.map(|writer| writer.newest),
@@ -239,7 +241,8 @@ impl Registrar {
     }
 }
 
-/// Do the forest's secrets lie here, those that this node keeps? Then this is certainly the forest's directory.
+/// Returns whether the directory has the same bootstrap id as this node's cached secrets, which proves that it is the
+/// forest's.
 fn is_home(door: &FsDoor, settings: &Settings, limits: &Limits) -> bool {
     let files = secrets::files(&settings.forest);
     let founding = |secrets: &Secrets| secrets.record().map(|record| record.founding.clone());
@@ -260,13 +263,13 @@ fn restored(outcome: &Outcome) -> Option<String> {
     })
 }
 
-/// How a copied machine becomes a node of its own.
+/// Remedy that gives a cloned machine its own identity.
 const OF_ITS_OWN: &str = "switch one of the two off, or give the copy an identity of its own: on it, stop forest-agent, run \
     `rm /etc/machine-id && systemd-machine-id-setup`, empty state_dir and engine.data_dir, and write another node_id \
     into agent.yaml";
 
 fn claim_fault(err: &ClaimError) -> Fault {
-    // The sentence names other nodes and their addresses.
+    // Hide the message from untrusted callers, because it contains other nodes' ids and addresses.
     let fault = Fault::new(err.reason(), err.to_string()).withhold(err.reason().meaning().trim());
     match err {
         ClaimError::Copy(_) => fault.advise(OF_ITS_OWN),
@@ -286,7 +289,7 @@ pub struct RegistryStep {
 }
 
 impl RegistryStep {
-    /// The step for this node; the last good registry is kept in `kept`.
+    /// Creates the step. The last good registry is cached in `kept`.
     pub fn new(registrar: Registrar, kept: Kept) -> Self {
         Self { registrar, kept }
     }
@@ -342,14 +345,14 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
     let mut facts = vec![Fact::CorruptCopies(copies)];
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
-        // Of a registry that is not there yet, the forest's secrets are the first.
+        // The forest's secrets are written before a new registry is created.
         Err(ReadError::Missing(_)) if seen.secrets.is_none() && registrar.settings.share.is_none() => {
             let message = "the registry waits for the forest's secrets, which come first";
             return Looked::with(Err(Fault::new(Reason::SecretsMissing, message)), facts);
         }
         Err(err) => {
             let result = match unread(&registrar, &err) {
-                // The secrets come first: an act would only say that they are not there.
+                // The secrets come first, and an apply would only report that they are missing.
                 Ok(Look::Differs(fault)) if seen.secrets.is_none() => Err(fault),
                 result => result,
             };
@@ -357,7 +360,7 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
         }
     };
     let Snapshot { doc, bytes, .. } = snapshot;
-    // Nothing is done by a registry that has lost something, nor is it kept.
+    // A registry that has lost data is neither acted on as it is nor cached.
     let whole = kept.known().and_then(|known| doc.recalled(&known));
     let has_lost = whole.is_some();
     let registry = whole.unwrap_or_else(|| {
@@ -386,7 +389,7 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
     })
 }
 
-/// How the entry stands in `registry`. `founded`: the forest's secrets are there.
+/// Checks this node's entry in `registry`. `founded` says whether the forest's secrets exist.
 async fn compare(
     registrar: &Registrar,
     registry: &Registry,
@@ -395,7 +398,7 @@ async fn compare(
 ) -> Result<Look, Fault> {
     let settings = &registrar.settings;
     let look = match registrar.plan(registry, place).await {
-        // An entry is seen by others, who then live by what was founded: that comes first.
+        // Bootstrap first, because other nodes that see an entry assume that the forest's secrets exist.
         Ok((change, _)) if change.action == Action::Add && !founded => {
             let message = "the entry waits for the forest's secrets, which come first";
             return Err(Fault::new(Reason::SecretsMissing, message));
@@ -404,7 +407,7 @@ async fn compare(
             registrar.stood.fetch_or(change.action == Action::None, Ordering::Relaxed);
             stands_or_differs(settings, registry, &change)
         }
-        // The other one is to know of it, too.
+        // Report drift so that the apply notifies the other machine of the conflict too.
         Err(fault)
             if fault.reason == Reason::IdConflict
                 && registry::tell_of_copy(registry, &registrar.claim(place, Probes::default())).is_some() =>
@@ -425,8 +428,8 @@ async fn compare(
     Ok(look)
 }
 
-/// What a registry that cannot be read calls for: one that is missing or corrupt is an update's work, which knows
-/// when a fresh one may be made, and when the last good copy is to be put back.
+/// Maps a read error to a check result. A missing or corrupt registry counts as drift, because the update algorithm
+/// knows when to create a new one and when to restore the last good copy.
 fn unread(registrar: &Registrar, err: &ReadError) -> Result<Look, Fault> {
     let fault = read_fault(&registrar.settings, err);
     match err {
@@ -438,7 +441,7 @@ fn unread(registrar: &Registrar, err: &ReadError) -> Result<Look, Fault> {
     }
 }
 
-/// Why the registry cannot be read, with its path; who lacks the right is told so.
+/// Converts a read error to a fault that includes the registry's path, with a remedy if permission was denied.
 pub fn read_fault(settings: &Settings, err: &ReadError) -> Fault {
     let mut message = chain(err);
     let path = settings.registry.display().to_string();

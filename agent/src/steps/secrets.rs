@@ -1,5 +1,5 @@
-//! Step `secrets`: the forest is founded, once, and its credentials are there; a copy of them is kept, and put
-//! back where they were lost.
+//! Step `secrets`: bootstraps the forest exactly once and ensures that its credentials are on the share. They are
+//! cached locally, and restored from the cache if the share loses them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::settings::EngineKind;
 use crate::share::ShareDir;
 use crate::steps::{Look, Looked, Step};
 
-/// The secrets as one node meets them: on the share, and the copy it keeps.
+/// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
 pub struct SecretsKeeper {
     registrar: Registrar,
@@ -42,20 +42,21 @@ impl SecretsKeeper {
         Self { registrar, kept }
     }
 
-    /// As [`Registrar::displaced`].
+    /// Returns a fault if another live machine holds this node's entry. See [`Registrar::displaced`].
     pub async fn displaced(&self, seen: &Seen) -> Option<Fault> {
         self.registrar.displaced(seen).await
     }
 
-    /// Is the forest founded, as far as the share tells right now?
+    /// Returns whether the share currently has a cluster record.
     pub async fn is_founded(&self, dir: &ShareDir) -> bool {
         self.read(dir).await.is_ok_and(|secrets| secrets.record().is_some())
     }
 
-    /// Makes sure that the forest is founded and its secrets are on the share; `true`: something was written.
+    /// Ensures that the forest is bootstrapped and its secrets are on the share. Returns whether anything was written.
     ///
     /// # Errors
-    /// `secrets_lost`, `removed`, or why they cannot be written.
+    /// Fails with `secrets_lost` if they are gone while other nodes use them, with `removed` if this node was removed,
+    /// or if they cannot be written.
     pub async fn ensure(&self, dir: &ShareDir) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
         let (kept, marker) = (kept(&settings.state_dir), MarkerFile::new(&settings));
@@ -65,7 +66,7 @@ impl SecretsKeeper {
         let change = move |shared: &Secrets| {
             let registry = match registry::read::<Registry>(&door, &SystemClock, &limits, &files) {
                 Ok(snapshot) => snapshot.doc,
-                // On a share the laptop makes it; without one we look at the wrong directory.
+                // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
                 Err(ReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
                 Err(err) => return Err(Fault::new(err.reason(), chain(&err))),
             };
@@ -74,7 +75,7 @@ impl SecretsKeeper {
                 return Err(Fault::new(Reason::Removed, message));
             }
             let entries = registry.entries(&settings.forest);
-            // Nodes that earlier tools have listed have no agent, and live by no secrets.
+            // Ignore entries written by legacy tools, because those nodes have no agent and use no secrets.
             let others =
                 entries.iter().any(|entry| entry.id != settings.node.as_str() && entry.instance().is_some());
             match secrets_due(shared.record().is_some(), kept.is_some(), others) {
@@ -89,7 +90,7 @@ impl SecretsKeeper {
                 }
                 SecretsDue::Found => {
                     let founding = Secret::generate().expose().to_owned();
-                    // First the marker: a record without it would leave a forest that nobody may begin.
+                    // Write the marker first, because without it no node would be allowed to start the first server.
                     marker.note(&founding, Phase::Founding)?;
                     let (node, now) = (&settings.node, Timestamp::now());
                     let founded = shared.found(node, &founding, now);
@@ -108,10 +109,10 @@ impl SecretsKeeper {
         self.update_knowing(dir, known, change).await
     }
 
-    /// Changes the secrets under the lease; `true`: they were written.
+    /// Applies `change` to the secrets under the lease. Returns whether they were written.
     ///
     /// # Errors
-    /// The change's own fault, or why it could not be written.
+    /// Fails if `change` fails or the secrets cannot be written.
     pub async fn update(
         &self,
         dir: &ShareDir,
@@ -147,7 +148,7 @@ impl SecretsKeeper {
         Ok(matches!(outcome, Outcome::Committed { .. }))
     }
 
-    /// The secrets on the share.
+    /// Reads the secrets from the share.
     pub async fn current(&self, dir: &ShareDir) -> Result<Secrets, Fault> {
         self.read(dir).await.map_err(|result| match result {
             Ok(Look::Differs(fault)) | Err(fault) => fault,
@@ -171,7 +172,7 @@ impl SecretsKeeper {
         }
     }
 
-    /// The secrets as they stand; `Err`: what the look comes to.
+    /// Reads the secrets from the share. `Err` holds the check result to report if that fails.
     async fn read(&self, dir: &ShareDir) -> Result<Secrets, Result<Look, Fault>> {
         let registrar = &self.registrar;
         let (door, limits) = (registrar.door(dir).map_err(Err)?, registrar.limits.clone());
@@ -221,7 +222,7 @@ impl SecretsKeeper {
     }
 }
 
-/// The secrets as an earlier life of this node kept them.
+/// Returns the locally cached secrets, if they contain a cluster record.
 pub fn kept(state_dir: &Path) -> Option<Secrets> {
     let secrets = Secrets::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
     secrets.record().is_some().then_some(secrets)

@@ -1,4 +1,5 @@
-//! A nats-server beside the engine, or in NimsForest's place: its executable, and how it is fetched by who starts it.
+//! The nats-server binary of an auxiliary server, such as the witness or the standby server. The step that starts the
+//! server fetches it.
 
 use std::path::PathBuf;
 
@@ -13,9 +14,9 @@ use crate::steps::{Look, Step};
 
 #[derive(Clone)]
 pub struct ServerProgram {
-    /// Its path; `Err`: there is none.
+    /// The binary's path, or the fault if none was found.
     pub(super) path: Result<PathBuf, Fault>,
-    /// Brings it, where it is to be fetched.
+    /// The step that downloads the binary, if a download is configured.
     fetches: Option<BinariesStep>,
 }
 
@@ -29,10 +30,10 @@ impl ServerProgram {
         }
     }
 
-    /// What is wrong with it, where fetching it puts that right. Blocks while a changed file is hashed.
+    /// Returns the problem with the binary if a download would fix it. Blocks while a changed file is hashed.
     ///
     /// # Errors
-    /// What is wrong, where it does not.
+    /// Fails if there is a problem that a download cannot fix now.
     pub(super) fn due(&self, seen: &Seen) -> Result<Option<Fault>, Fault> {
         let Some(fetches) = &self.fetches else {
             return Ok(None);
@@ -44,7 +45,7 @@ impl ServerProgram {
         }
     }
 
-    /// Fetches it, where that is due.
+    /// Downloads the binary if necessary.
     pub(super) async fn fetch(&self, seen: &Seen) -> Result<(), Fault> {
         let (own, known) = (self.clone(), seen.clone());
         let due = off_thread(move || own.due(&known)).await?;
@@ -57,7 +58,7 @@ impl ServerProgram {
     }
 }
 
-/// What is said of an executable, said of this one.
+/// Adapts the reason and remedy of a fault about the engine binary to this binary.
 fn of_server(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },

@@ -1,4 +1,4 @@
-//! Step `share`: the registry's directory is there: on the mounted share, or a plain one.
+//! Step `share`: ensures that the registry's directory is available, either on the mounted share or locally.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,29 +19,29 @@ use crate::share::lane::{Lane, LaneError};
 use crate::share::{ShareDir, ShareStep, request};
 use crate::steps::{Look, Looked, Step};
 
-/// How long a plain directory may take to open.
+/// Timeout for opening or creating a local directory.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// The step, for either kind of directory.
+/// The `share` step, for either kind of directory.
 pub enum DirStep {
-    /// On a share that the agent mounts.
+    /// A directory on a share that the agent mounts.
     Mounted {
         share: Arc<ShareStep>,
-        /// The registry's directory, relative to the mountpoint.
+        /// The registry's directory, relative to the mount point.
         below: PathBuf,
-        /// Where its mounting is asked for; `None`: it is mounted from here.
+        /// Socket of the mount helper, or `None` if this process mounts the share itself.
         asked: Option<PathBuf>,
     },
-    /// A directory of this machine.
+    /// A local directory.
     Plain {
         path: PathBuf,
-        /// Where it is touched: it may hang as well.
+        /// The I/O worker that accesses the directory, because a local path can hang too.
         lane: Arc<Lane>,
     },
 }
 
 impl DirStep {
-    /// The step that `settings` ask for; plain directories are touched in `lane`.
+    /// Creates the step for `settings`. A local directory is accessed through the I/O worker `lane`.
     pub fn new(settings: &Settings, lane: Arc<Lane>) -> Self {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         match &settings.share {
@@ -55,7 +55,7 @@ impl DirStep {
 }
 
 impl DirStep {
-    /// The same, which asks at `socket` that the share be mounted.
+    /// Makes the step request mounts from the mount helper at `socket`.
     pub fn asking(self, socket: Option<&Path>) -> Self {
         match self {
             Self::Mounted { share, below, .. } => {
@@ -118,7 +118,7 @@ async fn look_mounted(share: Arc<ShareStep>, below: PathBuf) -> Looked {
     let look = match share.look().await {
         Ok(look) => look,
         Err(fault) => {
-            // What a mount can put right is worth an act; a share that hangs or refuses is not helped by one.
+            // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
             let mounts = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
             let result = if mounts { Ok(Look::Differs(fault)) } else { Err(fault) };
             return Looked::with(result, vec![Fact::NoDir]);
@@ -137,7 +137,7 @@ async fn look_plain(path: PathBuf, lane: Arc<Lane>) -> Looked {
     let what = format!("opening {}", path.display());
     let shown = path.display().to_string();
     let open = move || match std::fs::metadata(&path) {
-        // `ShareDir::plain` would make it, and a look makes nothing.
+        // `ShareDir::plain` would create the directory, and a check must not write.
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
         _ => ShareDir::plain(&path).map(Some),
     };
@@ -162,7 +162,7 @@ fn unreadable(err: &DirError) -> Fault {
     }
 }
 
-/// A plain directory whose lane has no answer.
+/// Converts an I/O worker error to a `registry_hung` fault.
 pub(super) fn hung(err: &LaneError) -> Fault {
     Fault::new(Reason::RegistryHung, chain(err))
 }

@@ -1,4 +1,4 @@
-//! What a step of the convergence is: a name, a look and an act.
+//! The interface of a reconcile step: a name, a check and an apply.
 
 use futures::future::{BoxFuture, FutureExt};
 
@@ -6,34 +6,34 @@ use super::disk::off_thread;
 use crate::fault::Fault;
 use crate::node::{Fact, Seen};
 
-/// The steps of `run`, in their order.
+/// The steps of `run`, in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StepName {
     /// The node's address is known.
     Address,
-    /// The share is mounted and answers; without one, the registry's directory is there.
+    /// The share is mounted and responds. Without a share, the registry's directory exists.
     Share,
-    /// node-info.json says who we are.
+    /// `node-info.json` has this node's identity.
     NodeInfo,
-    /// JetStream's directory is there.
+    /// The JetStream directory exists.
     DataDir,
-    /// The engine's executable is there.
+    /// The engine binary is installed.
     Binaries,
-    /// The forest is founded, and its secrets are there.
+    /// The forest is bootstrapped and its secrets exist.
     Secrets,
-    /// Our entry stands in the registry.
+    /// This node's registry entry is up to date.
     Registry,
-    /// The node's firewall lets in whom it should, and nobody else.
+    /// The node's firewall allows exactly the intended sources.
     Firewall,
-    /// Nobody leaves the forest, or it goes on.
+    /// No node is leaving, or the leave is making progress.
     Leave,
-    /// No standalone store is being taken over.
+    /// No store import is in progress.
     TakeOver,
-    /// The witness runs where and as long as it is needed.
+    /// The witness runs on this node exactly when it is needed here.
     Witness,
-    /// The engine is wanted as it should be.
+    /// The engine's supervisor has the desired command and configuration.
     Engine,
-    /// Clients from outside are taken, where they have keys.
+    /// The ingress server runs if any external client has a key.
     Front,
 }
 
@@ -54,7 +54,7 @@ impl StepName {
         Self::Front,
     ];
 
-    /// The name as /health, /events and `check` have it.
+    /// Returns the name used in `/health`, `/events` and `check`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Address => "address",
@@ -73,9 +73,11 @@ impl StepName {
         }
     }
 
-    /// What must stand before this one is looked at. The engine needs neither share nor entry: it starts from
-    /// what was kept of the last good read, and says so itself where there is nothing. Nor does it wait for the
-    /// firewall: where rules cannot be written, a node that serves and says so is better than none.
+    /// Returns the steps that must be in sync before this one is checked.
+    ///
+    /// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
+    /// reports it if there is none. It does not wait for the firewall either: if rules cannot be written, it is better
+    /// to serve clients and report the problem.
     pub fn needs(self) -> &'static [Self] {
         match self {
             Self::Address
@@ -94,23 +96,24 @@ impl StepName {
     }
 }
 
-/// What a look found.
+/// The result of checking a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Look {
-    /// As it should be, with a few words for a person.
+    /// The step is in sync. The text is a short human-readable status.
     Stands(String),
-    /// Something is to be done; the fault says what is missing, in case it cannot be done.
+    /// The step has drifted and needs an apply. The fault describes the drift, and is reported if the apply cannot fix
+    /// it.
     Differs(Fault),
 }
 
-/// How a step stands, and what `A` is to be done about it: what its decision comes to.
+/// A step's decision: its state and, if it has drifted, the action `A` to apply.
 #[derive(Debug)]
 pub enum Verdict<A> {
-    /// As it should, with a few words for a person.
+    /// The step is in sync. The text is a short human-readable status.
     Stands(String),
-    /// Not, and nothing is to be done for now.
+    /// The step is not in sync, but nothing can be done yet.
     Waits(Fault),
-    /// Not; this is to be done about it.
+    /// The step is not in sync, and this action should be applied.
     Due(Fault, A),
 }
 
@@ -124,14 +127,14 @@ impl<A> From<Verdict<A>> for Result<Look, Fault> {
     }
 }
 
-/// Writes down what this agent's next lives are to know, and says what is known by that. Blocks.
+/// A blocking function that persists state for later agent runs and returns the resulting facts.
 type Note = Box<dyn FnOnce() -> Result<Vec<Fact>, Fault> + Send>;
 
-/// A look's result, and what it learned for the steps behind it and for /health.
+/// The result of a check, with the facts that it observed for later steps and for `/health`.
 pub struct Looked {
-    /// `Err`: it cannot be said, or acting would not help.
+    /// The check result. `Err` means that the state is unknown or that an apply would not help.
     pub result: Result<Look, Fault>,
-    /// What was learned on the way.
+    /// The facts observed during the check.
     pub facts: Vec<Fact>,
     note: Option<Note>,
 }
@@ -147,13 +150,15 @@ impl Looked {
         Self { result, facts, note: None }
     }
 
-    /// The same with something to be noted.
+    /// Attaches a function that persists state after the check.
     pub fn noting(self, note: impl FnOnce() -> Result<Vec<Fact>, Fault> + Send + 'static) -> Self {
         Self { note: Some(Box::new(note)), ..self }
     }
 
-    /// The same once that is noted. The daemon has it done; a command that only looks leaves it. What cannot be noted is
-    /// told once nothing else is due: a full disk must not keep a node from what needs no room.
+    /// Runs the attached function that persists state. The daemon calls this, and read-only commands do not.
+    ///
+    /// A failure is reported only if the step is otherwise in sync, so that a full disk does not block work that needs
+    /// no space.
     pub async fn noted(mut self) -> Self {
         if let Some(note) = self.note.take() {
             match off_thread(note).await {
@@ -166,16 +171,17 @@ impl Looked {
     }
 }
 
-/// A step: both halves are idempotent, and a look writes nothing. Which there are, in what order, and what each needs first:
-/// [`StepName`].
+/// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`StepName`] lists the steps,
+/// their order and their dependencies.
 pub trait Step: Send + Sync {
-    /// Compares what is with what should be.
+    /// Compares the actual state with the desired state.
     fn look(&self, seen: Seen) -> BoxFuture<'static, Looked>;
 
-    /// Makes it so; the text says what was done.
+    /// Moves the actual state towards the desired state, and returns a description of what was done.
     fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>>;
 
-    /// What the agent would stumble over here, as far as that can be known without a trace. `due`: something differs.
+    /// Preflight check: reports problems that the agent would run into, without side effects. `due` says whether the
+    /// step has drifted.
     fn foresee(&self, seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
         drop((seen, due));
         std::future::ready(Ok(())).boxed()

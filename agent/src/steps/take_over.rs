@@ -1,4 +1,5 @@
-//! Step `take_over`: tells of a take-over that is under way, or was cut short. `forest-agent take-over` does it.
+//! Step `take_over`: reports a store import that is in progress or was interrupted. A separate command performs the
+//! import.
 
 use forest_core::reason::Reason;
 use futures::FutureExt;

@@ -1,6 +1,6 @@
-//! Step `witness`: the forest's second vote runs where and as long as it is needed, and goes by the rules.
+//! Step `witness`: runs the witness on this node while it is needed here, and removes it safely afterwards.
 //!
-//! The group's plan is made by [`crate::cluster::machine`]; `decide`, pure, says what it comes to here.
+//! [`crate::cluster::machine`] makes the membership plan, and a pure function turns that plan into a local action.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -42,7 +42,7 @@ use decide::{Deed, Found, Run, absent, decide};
 mod decide;
 mod order;
 
-/// The step. What it wants goes to the driver, which tells the witness's supervisor.
+/// The `witness` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct WitnessStep {
     settings: Arc<Settings>,
@@ -52,22 +52,22 @@ pub struct WitnessStep {
     wants: Wants,
     companion: Companion,
     versions: Versions,
-    /// What was asked of the supervisor last.
+    /// The last request sent to the supervisor.
     asked: Arc<Mutex<Option<Want>>>,
     link: Arc<AsyncMutex<Link>>,
     remover: Remover,
 }
 
-/// What the step comes to.
+/// The result of comparing the witness's actual and desired state.
 struct Compared {
     situation: Option<Situation>,
     verdict: Verdict<Deed>,
-    /// Has the witness here taken over its credentials, or is there certainly none?
+    /// Whether the local witness has loaded its credentials, or there is definitely no local witness.
     has_read: bool,
 }
 
 impl WitnessStep {
-    /// The step for this node; `program` is the witness's.
+    /// Creates the step. `program` is the witness's binary.
     #[must_use]
     pub fn new(
         settings: Arc<Settings>,
@@ -88,11 +88,11 @@ impl WitnessStep {
 
     fn want(&self, want: Want) {
         *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = Some(want.clone());
-        // Nobody listens only while the agent ends.
+        // Sending fails only while the agent is shutting down.
         let _ = self.wants.send((ChildName::Witness, want));
     }
 
-    /// How it stands. Writes nothing, and blocks.
+    /// Compares the actual state with the desired state. Blocks, but writes nothing.
     fn compare(&self, seen: &Seen) -> Result<Compared, Fault> {
         let mut found = Found {
             child: seen.witness,
@@ -122,12 +122,13 @@ impl WitnessStep {
         Ok(Compared { situation: Some(situation), verdict, has_read })
     }
 
-    /// What bears on the run of the witness `duty`.
+    /// Collects the actual state that matters for running the witness `duty`.
     fn found(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<Run, Fault> {
         if let Some(fault) = self.program.due(seen)? {
             return Ok(Run { program: Some(fault), ..Run::default() });
         }
-        // Once it ran, it would go on beside an engine of another version.
+        // Check compatibility before the first start, because a running witness would keep running next to an
+        // incompatible engine.
         if situation.founds() && seen.engine.pid.is_none() && !seen.witness.active {
             self.fits()?;
         }
@@ -136,14 +137,15 @@ impl WitnessStep {
         let is_asked = self.asked() == Some(Want::Run(planned.command.clone()));
         Ok(Run {
             program: None,
-            // The store of a witness is made before its first start.
+            // A witness's store is created before its first start, so a running witness without this store is a
+            // different one.
             is_anothers: seen.witness.active && !witness::store_dir(&self.settings, &duty.name).exists(),
             is_prepared: planned.is_written() && is_asked && is_noted,
             outdated: self.outdated(seen),
         })
     }
 
-    /// How it is started, and what tells its credentials from those of before.
+    /// Returns the witness's launch spec and a digest of its credentials and certificate.
     fn planned(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<(Planned, String), Fault> {
         let (Some(record), Some(address)) = (&situation.record, seen.address) else {
             return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets or the address went away"));
@@ -160,7 +162,7 @@ impl WitnessStep {
         Ok((planned, routes::digest(force.accept, force.sys) + certificate))
     }
 
-    /// Can it found a group with the engine?
+    /// Checks that the witness's version can form a meta group with the engine.
     fn fits(&self) -> Result<(), Fault> {
         let program = self.program.path.as_deref().ok();
         match (self.settings.engine.kind, program) {
@@ -171,9 +173,12 @@ impl WitnessStep {
         }
     }
 
-    /// The witness's process, where it was started by credentials of before; or where a person wants the servers here
-    /// restarted and the engine is new and well: it makes the quorum meanwhile; or where it is of no use: its end then
-    /// takes nothing from the quorum.
+    /// Returns the witness's pid if it must be restarted, which is the case if:
+    ///
+    /// - it was started with previous credentials,
+    /// - it is hung, so that stopping it cannot affect the quorum, or
+    /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
+    ///   quorum.
     fn outdated(&self, seen: &Seen) -> Option<u32> {
         let stale = NoteFile::new(&self.settings).stale();
         if stale.is_some() && stale == seen.witness.pid {
@@ -184,7 +189,8 @@ impl WitnessStep {
         }
         let restart = RestartFile::new(&self.settings).read()?;
         let leads = seen.view.own_leader.is_some() && seen.view.answers == seen.engine.pid;
-        // Beside the server in NimsForest's place it is needed: that one makes way soon.
+        // The witness is still needed while the standby server runs, because NimsForest is about to replace that
+        // server.
         let lives = &seen.lives;
         let works = lives.pid().is_some() && lives.lacks(Instant::now()).is_none();
         let leads = leads && (works || !seen.is_active(&self.settings));
@@ -218,7 +224,7 @@ impl WitnessStep {
                 Ok(format!("the witness (pid {pid}) has read its new certificate"))
             }
             (Deed::Replace(pid), _) => {
-                // Not what is wanted of it for good.
+                // This is a one-off request, so it is not remembered as the desired state.
                 let _ = self.wants.send((ChildName::Witness, Want::Replace { pid }));
                 Ok(format!("the witness (pid {pid}) makes way for the next"))
             }
@@ -250,8 +256,10 @@ impl WitnessStep {
         }
     }
 
-    /// A new certificate a server reads while it runs: no route is closed, and nobody has to vote. For a new password it is restarted.
-    /// Only one that has answered outlives being told.
+    /// Tries to apply a new certificate by a reload, which closes no routes and causes no election. Returns `false` if
+    /// the witness must be restarted instead, as for a new password.
+    ///
+    /// The witness must be current in the meta group, because the signal kills a server that is still starting.
     async fn has_read(&self, seen: &Seen, pid: u32) -> bool {
         let note = NoteFile::new(&self.settings);
         let record = seen.record();
@@ -284,7 +292,7 @@ impl WitnessStep {
         off_thread(move || {
             let note = NoteFile::new(&settings);
             if running.active && running.pid.is_none() && note.is_of_others(&digest) {
-                // Nobody could tell by which credentials it starts.
+                // Wait for the pid, because it would be unclear which credentials a starting process has loaded.
                 return Err(Fault::new(
                     Reason::WitnessDown,
                     "the witness starts, and then gets its new credentials",
@@ -301,12 +309,13 @@ impl WitnessStep {
         if !seen.witness.active {
             until_listens(self.settings.listen.cluster).await;
         }
-        // A running one is not told: it finds the others by the engine beside it, and reads this at its next start.
+        // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
+        // next start.
         self.want(Want::Run(planned.command));
         Ok(format!("the witness {} is to run", duty.name))
     }
 
-    /// Brings streams off the witness `name`.
+    /// Moves stream replicas off the witness `name`.
     async fn clear_strays(&self, seen: &Seen, name: &str) -> Result<String, Fault> {
         let members = seen.view.group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
@@ -332,8 +341,8 @@ impl WitnessStep {
     }
 }
 
-/// Streams that are to come off the witness here. While a node leaves, NimsForest's are moved by who runs it, by way of
-/// the witness perhaps.
+/// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
+/// because the node that runs NimsForest moves them, possibly through the witness.
 fn strays_of(seen: &Seen) -> Vec<&Stray> {
     let record = seen.record();
     let is_claimed = !matches!(seen.rulings.latest(), Ruling::Unknown | Ruling::Founder);
@@ -350,7 +359,7 @@ impl Step for WitnessStep {
         }
         async move {
             if let Some(fault) = step.keeper.displaced(&seen).await {
-                // Nor may the copy of a witness run.
+                // A cloned machine must not run the witness either.
                 let held = !seen.witness.active || matches!(step.asked(), Some(Want::Stop { .. }));
                 return if held { Err(fault) } else { Ok(Look::Differs(fault)) }.into();
             }

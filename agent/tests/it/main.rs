@@ -1,6 +1,6 @@
-//! The agent's modules against the real thing, in one binary.
+//! Integration tests of the agent's modules with real processes and files, in one binary.
 
-// Marked as tests, so that their helpers may unwrap as tests do.
+// `cfg(test)` lets the helpers in these modules use `unwrap`, as tests may.
 #[cfg(test)]
 mod child;
 #[cfg(test)]

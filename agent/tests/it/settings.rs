@@ -1,4 +1,4 @@
-//! agent.yaml: what is accepted, and what is said about the rest.
+//! Tests of `agent.yaml`: which settings are accepted, and the error messages for the rest.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn parse(text: &str) -> Result<Settings, ConfigError> {
     Settings::parse(text, Path::new("agent.yaml"))
 }
 
-/// What is said about `text`.
+/// Returns the error message for the invalid settings `text`.
 fn refusal(text: &str) -> String {
     let err = parse(text).expect_err(text);
     assert_eq!(err.reason(), Reason::ConfigInvalid);
@@ -26,13 +26,13 @@ fn refusal(text: &str) -> String {
     message
 }
 
-/// What is said about `lines` after valid ids, without the file's name.
+/// Returns the error message, without the file name, for `lines` appended to valid ids.
 fn refusal_of(lines: &str) -> String {
     refusal(&format!("{IDS}{lines}")).replacen("agent.yaml:", "", 1)
 }
 
 #[test]
-fn the_example_shows_the_defaults() {
+fn example_file_shows_the_defaults() {
     let example = parse(EXAMPLE).expect("the example is valid");
     let share = example.share.as_ref().expect("it has a share");
     assert_eq!(share.host, "u12345.your-storagebox.de");
@@ -42,7 +42,7 @@ fn the_example_shows_the_defaults() {
 }
 
 #[test]
-fn ids_are_enough() {
+fn only_the_ids_are_required() {
     let settings = parse(IDS).expect("valid");
     assert_eq!(settings.share, None);
     assert_eq!(settings.address, AddressChoice::Auto);
@@ -55,13 +55,13 @@ fn ids_are_enough() {
 }
 
 #[test]
-fn nobody_needs_to_be_taken_for_hung() {
+fn hung_after_accepts_zero_and_both_bounds() {
     let after = |text: &str| parse(&format!("{IDS}hung_after: {text}\n")).expect("valid").hung_after;
     assert_eq!(["0", "0s", "1s", "1h"].map(after), [0, 0, 1, 3600].map(Duration::from_secs));
 }
 
 #[test]
-fn values_keep_their_spelling() {
+fn ids_that_look_like_numbers_or_booleans_keep_their_spelling() {
     let settings = parse("forest_id: 007\nnode_id: 1e3\nengine:\nwitness: ~\n").expect("valid");
     assert_eq!((settings.forest.as_str(), settings.node.as_str()), ("007", "1e3"));
     let settings = parse("forest_id: no\nnode_id: \"true\"").expect("valid");
@@ -69,7 +69,7 @@ fn values_keep_their_spelling() {
 }
 
 #[test]
-fn every_shape_of_a_value_is_read() {
+fn every_kind_of_value_is_parsed() {
     let digits = "0123456789".repeat(7);
     let text = format!(
         "{IDS}poll_interval: 1m\naddress: 2A01:4f8::0001\n\
@@ -91,7 +91,7 @@ fn every_shape_of_a_value_is_read() {
 }
 
 #[test]
-fn monitoring_may_be_for_the_peers_and_some_others() {
+fn monitoring_from_accepts_peers_networks_and_any() {
     let from = |list: &str| {
         parse(&format!("{IDS}firewall: {{ monitoring_from: [{list}] }}\n")).unwrap().firewall.monitoring_from
     };
@@ -102,7 +102,7 @@ fn monitoring_may_be_for_the_peers_and_some_others() {
 }
 
 #[test]
-fn unknown_keys_are_named_with_their_place_and_a_guess() {
+fn unknown_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(refusal("forest_id: grove\nnodeid: grove-node-1\n"), @"agent.yaml:2:1: nodeid: unknown key; did you mean `node_id`?");
     insta::assert_snapshot!(refusal_of("engine:\n  binnary: /x\n"), @"4:3: engine.binnary: unknown key; did you mean `binary`?");
     insta::assert_snapshot!(refusal_of("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs below `engine`");
@@ -112,7 +112,7 @@ fn unknown_keys_are_named_with_their_place_and_a_guess() {
 }
 
 #[test]
-fn missing_keys_are_named_with_where_they_belong() {
+fn missing_keys_are_reported_with_where_to_add_them() {
     insta::assert_snapshot!(refusal("node_id: grove-node-1\n"), @"agent.yaml:1:1: forest_id: missing; add a line `forest_id: grove` at the top level");
     insta::assert_snapshot!(refusal_of("share: { source: //host/share }\n"), @"3:8: share.username: missing; add `username: u12345` below `share`");
     insta::assert_snapshot!(refusal("# nothing yet\n"), @"agent.yaml:2:1: the file holds no settings; write at least forest_id and node_id");
@@ -120,7 +120,7 @@ fn missing_keys_are_named_with_where_they_belong() {
 }
 
 #[test]
-fn bad_ids_addresses_and_durations() {
+fn invalid_ids_addresses_and_durations_are_rejected() {
     insta::assert_snapshot!(refusal("forest_id: Grove\nnode_id: a\n"), @"agent.yaml:1:12: forest_id: `Grove` is not an id: the capital letter `G` at position 1; ids are made of a-z, 0-9 and, inside, hyphens");
     insta::assert_snapshot!(refusal("forest_id: grove\nnode_id: grove_1\n"), @"agent.yaml:2:10: node_id: `grove_1` is not an id: the character '_' at position 6; ids are made of a-z, 0-9 and, inside, hyphens");
     insta::assert_snapshot!(refusal_of("address: 10.0.0.300\n"), @"3:10: address: `10.0.0.300` is not an IP address; write an address of this machine, or auto");
@@ -133,7 +133,7 @@ fn bad_ids_addresses_and_durations() {
 }
 
 #[test]
-fn bad_ports() {
+fn invalid_or_conflicting_ports_are_rejected() {
     insta::assert_snapshot!(refusal_of("listen: { client: localhost:4222 }\n"), @r#"3:19: listen.client: `localhost:4222` is not an IP address and a port; write it like "127.0.0.1:4222" or "[::]:4222""#);
     insta::assert_snapshot!(refusal_of("listen: { client: \"127.0.0.1:0\" }\n"), @"3:19: listen.client: port 0 is any port, which no peer could find; give a port from 1 to 65535");
     insta::assert_snapshot!(refusal_of("listen:\n  client: 127.0.0.1:8222\n"), @"4:11: listen.client: wants the port 8222 that listen.monitor has; give each a port of its own");
@@ -142,7 +142,7 @@ fn bad_ports() {
 }
 
 #[test]
-fn bad_paths() {
+fn invalid_paths_are_rejected() {
     insta::assert_snapshot!(refusal_of("state_dir: var/lib\n"), @"3:12: state_dir: `var/lib` is not an absolute path; begin it with a slash");
     insta::assert_snapshot!(refusal_of("registry: /mnt/forest/../registry.json\n"), @"3:11: registry: `/mnt/forest/../registry.json` goes upwards; write the path without `..`");
     insta::assert_snapshot!(refusal_of("runtime_dir: /var/lib/forest-agent\n"), @"3:14: runtime_dir: is both state_dir and runtime_dir; give each a directory of its own");
@@ -151,7 +151,7 @@ fn bad_paths() {
 }
 
 #[test]
-fn bad_shares() {
+fn invalid_share_sources_and_options_are_rejected() {
     let source = |text: &str| refusal_of(&format!("share: {{ source: '{text}', username: u1 }}"));
     insta::assert_snapshot!(source("//host"), @"3:18: share.source: names no share; write it like //host/share or //host/share/directory");
     insta::assert_snapshot!(source("https://host/share"), @"3:18: share.source: does not begin with two slashes; write it like //host/share or //host/share/directory");
@@ -167,7 +167,7 @@ fn bad_shares() {
 }
 
 #[test]
-fn bad_engines_and_downloads() {
+fn invalid_engine_kinds_and_downloads_are_rejected() {
     insta::assert_snapshot!(refusal_of("engine: { kind: nats }\n"), @"3:17: engine.kind: `nats` is not a kind of engine; write nats-server or nimsforest");
     let download = |url: &str, sha256: &str| {
         refusal_of(&format!("engine: {{ download: {{ url: \"{url}\", sha256: {sha256} }} }}\n"))
@@ -182,7 +182,7 @@ fn bad_engines_and_downloads() {
 }
 
 #[test]
-fn what_the_engine_is_given() {
+fn launch_options_are_validated_without_showing_their_values() {
     let digest = "a".repeat(64);
     let file = |path: &str| format!("{{ path: {path}, source: /srv/x, sha256: {digest} }}");
     let text = format!(
@@ -221,7 +221,7 @@ fn what_the_engine_is_given() {
 }
 
 #[test]
-fn bad_firewalls_and_shapes() {
+fn invalid_firewall_and_witness_settings_and_wrong_value_types_are_rejected() {
     insta::assert_snapshot!(refusal_of("firewall: { monitoring_from: [10.0.0.0/33] }\n"), @"3:31: firewall.monitoring_from: `10.0.0.0/33` has no prefix length of 0 to 32; write any, peers, an address, or a network like 10.0.0.0/8");
     insta::assert_snapshot!(refusal_of("firewall: { monitoring_from: [all] }\n"), @"3:31: firewall.monitoring_from: `all` is not an IP address; write any, peers, an address, or a network like 10.0.0.0/8");
     insta::assert_snapshot!(refusal_of("firewall: { manage: yes }\n"), @"3:21: firewall.manage: is neither true nor false; write true or false");
@@ -239,7 +239,7 @@ fn bad_firewalls_and_shapes() {
 }
 
 #[test]
-fn broken_yaml() {
+fn malformed_or_unsupported_yaml_is_rejected() {
     insta::assert_snapshot!(refusal("forest_id: grove\nforest_id: meadow\n"), @"agent.yaml:2:1: forest_id: this key stands here a second time; keep one of them");
     insta::assert_snapshot!(refusal_of("engine: { kind: nats-server\n"), @"3:9: not YAML: unclosed bracket '{'; check the indentation, the quotes and the brackets here and in the line before");
     insta::assert_snapshot!(refusal_of("---\nforest_id: b\n"), @"4:1: a second YAML document begins; keep one");
@@ -248,7 +248,7 @@ fn broken_yaml() {
 }
 
 #[test]
-fn the_line_before_is_never_shown() {
+fn errors_never_show_a_secret_from_an_adjacent_line() {
     let after = |lines: &str| {
         let message = refusal_of(&format!("share:\n  password: {CANARY}\n{lines}"));
         assert!(!message.contains(CANARY), "{message}");
@@ -263,7 +263,7 @@ fn the_line_before_is_never_shown() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn unreadable_file_is_named_in_the_error() {
     let dir = tempfile::tempdir().expect("a directory");
     let said = |path: &Path| {
         let err = Settings::load(path).expect_err("not valid");
@@ -283,7 +283,7 @@ fn a_file_that_cannot_be_read_is_named() {
     assert!(Settings::load(&binary).is_ok());
 }
 
-/// Lines that begin as an agent.yaml may, and end as none may.
+/// Generates lines that are either from a valid `agent.yaml` or arbitrary text.
 fn some_line() -> impl Strategy<Value = String> {
     let known =
         prop::sample::select(EXAMPLE.lines().chain(SHARE.lines()).map(str::to_owned).collect::<Vec<_>>());
@@ -291,9 +291,9 @@ fn some_line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// The canary's line is some line of the file; an error at another place does not know it.
+    /// The canary is on one line of the file. An error reported for any other line must not contain it.
     #[test]
-    fn no_error_shows_another_line(
+    fn errors_never_show_the_contents_of_another_line(
         before in prop::collection::vec(some_line(), 0..8),
         key in "(  )?(password: |forest_id: |- |\\? |\"|'|&a |!!|\\| |# |)",
         after in prop::collection::vec(some_line(), 0..8),

@@ -1,25 +1,25 @@
-//! How a child's lines are heard: what is hidden in them, and which matter for as long as the child lives.
+//! Log filter: redacts a child's log lines and selects those that stay relevant for the whole run.
 
 use forest_core::masks::Masks;
 
-/// Of a run no more lines are kept.
+/// Maximum number of lines retained per run.
 const MOST: usize = 20;
 
-/// What a line is to a child's life.
+/// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// It begins: what was kept of an earlier one is forgotten.
+    /// The line starts a new run. The lines retained from the previous run are discarded.
     Start,
-    /// To be kept as long as it lasts.
+    /// The line is significant and is retained for the rest of the run.
     Telling,
     Passing,
 }
 
-/// How lines are heard.
+/// Redaction and classification rules for log lines.
 #[derive(Debug, Clone)]
 pub struct Ears {
     pub masks: Masks,
-    /// What a line is.
+    /// Classifies a line.
     pub hear: fn(&str) -> Heard,
 }
 
@@ -30,7 +30,7 @@ impl Default for Ears {
 }
 
 impl Ears {
-    /// Takes a line into what is `kept` of a run, if it is of that kind.
+    /// Appends `line` to the run's retained lines if it is significant. A line that starts a run replaces them.
     pub(super) fn keep(&self, kept: &mut Vec<String>, line: &str) {
         match (self.hear)(line) {
             Heard::Start => kept.clear(),
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_telling_lines_of_the_last_run_are_kept() {
+    fn filter_retains_the_first_significant_lines_of_the_latest_run() {
         let hear = |line: &str| match line {
             "start" => Heard::Start,
             "chat" => Heard::Passing,

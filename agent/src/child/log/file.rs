@@ -1,10 +1,9 @@
-//! A child's log file as its follower has it open: read on from a place, set aside when it is full, and the
-//! place kept for the next agent.
+//! A child's log file as the tailer uses it: reads from an offset, rotates the file when it is full, and saves the
+//! position for the next agent.
 //!
-//! The child holds the file open and cannot be asked to open another, so a full one is copied and then cut to
-//! nothing under its hands. That is safe because the child writes with O_APPEND: each write goes to the end as it
-//! is then, so after the cut it goes on at 0, leaving no hole. Missing can be only what arrives in the microseconds
-//! before the cut.
+//! The child holds the file open and has no way to reopen it, so rotation copies the file and then truncates it. This
+//! is safe because the child writes with `O_APPEND`: after the truncation it continues at offset 0 and leaves no hole.
+//! Only output written in the microseconds before the truncation can be lost.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -15,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{self, FileError};
 
-/// The file, and how far it has been read.
+/// An open log file and its read offset.
 #[derive(Debug)]
 pub(super) struct LogFile {
     path: PathBuf,
@@ -23,16 +22,16 @@ pub(super) struct LogFile {
     offset: u64,
 }
 
-/// How far a file has been followed, as kept beside it.
+/// The read position in a log file, persisted next to that file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) inode: u64,
-    /// Everything before this byte was followed.
+    /// Offset of the first byte that has not been processed.
     pub(super) offset: u64,
 }
 
 impl Place {
-    /// The kept place of the log at `path`; `None`: none is kept, or it is damaged.
+    /// Loads the saved position of the log at `path`. Returns `None` if it is missing or damaged.
     pub(super) fn load(path: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(place_path(path)).ok()?).ok()
     }
@@ -40,7 +39,7 @@ impl Place {
     pub(super) fn save(self, path: &Path) -> Result<(), FileError> {
         let text = serde_json::to_vec(&self).unwrap_or_default();
         let path = place_path(path);
-        // Synced it would cost the disk a sync a second, and a lost one costs some lines in a log.
+        // Not synced: that would cost one fsync per second, and a lost position only affects a few forwarded lines.
         match files::put_unsynced(&path, &text, 0o600) {
             Err(err) if err.source.kind() == io::ErrorKind::NotFound => {
                 make_dir_of(&path)?;
@@ -56,8 +55,8 @@ fn place_path(log: &Path) -> PathBuf {
 }
 
 impl LogFile {
-    /// Opens or makes the file at `path`, to be read on from the place that was kept: from its end where none
-    /// was, from its start where it has been cut since.
+    /// Opens or creates the file at `path` and resumes at the saved position. Starts at the end if no position is saved
+    /// for this file, and at the beginning if the file has since been truncated.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = open_or_make(path)?;
         let found = file.metadata()?;
@@ -85,7 +84,7 @@ impl LogFile {
         self.offset = offset;
     }
 
-    /// Reads on; 0 at the end.
+    /// Reads from the current offset and advances it. Returns 0 at the end of the file.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         use std::os::unix::fs::FileExt;
 
@@ -94,13 +93,13 @@ impl LogFile {
         Ok(read)
     }
 
-    /// The place, with the last `pending` bytes still to be followed.
+    /// Returns the current position minus the `pending` bytes that were read but not yet processed.
     pub(super) fn place(&self, pending: u64) -> io::Result<Place> {
         Ok(Place { inode: self.file.metadata()?.ino(), offset: self.offset.saturating_sub(pending) })
     }
 
-    /// Somebody has put another file at the path, and everything is read: goes on with that one. A deleted file
-    /// is followed on, for the child still writes to it.
+    /// Switches to the new file if the path has been replaced, and returns whether it did. Call it after reading to the
+    /// end. A deleted file is still followed, because the child keeps writing to it.
     pub(super) fn follow_replaced(&mut self) -> io::Result<bool> {
         let Ok(found) = std::fs::metadata(&self.path) else {
             return Ok(false);
@@ -114,10 +113,10 @@ impl LogFile {
         Ok(!same)
     }
 
-    /// Copies the last `max` bytes, and up to a quarter more that arrives meanwhile, beside the old files. Tells
-    /// where the copy ends.
+    /// Copies the last `max` bytes to `<path>.0`, plus up to 25 % more that arrives during the copy. Returns the offset
+    /// at which the copy ends.
     pub(super) fn copy(&mut self, max: u64) -> io::Result<u64> {
-        // Room for what arrives meanwhile, and an end however fast the child writes on.
+        // Allow for output that arrives during the copy, but finish however fast the child writes.
         let room = max + max / 4;
         let len = self.len()?;
         let from = if len <= room { 0 } else { len - max };
@@ -131,7 +130,7 @@ impl LogFile {
         Ok(from + copied?)
     }
 
-    /// Makes the copy `<path>.1`, and the older files go one number up, of `files` in all.
+    /// Renames the copy to `<path>.1` and renumbers the older files, keeping `files` files in total.
     pub(super) fn shift(&mut self, files: u32) -> io::Result<()> {
         for n in (1..files).rev() {
             match std::fs::rename(self.old(n - 1), self.old(n)) {
@@ -153,12 +152,12 @@ impl LogFile {
     }
 }
 
-/// Opens the log at `path`, to be read, and to be written at its end. It is made if need be, its directory too.
+/// Opens the log at `path` for reading and appending. Creates the file and its directory if necessary.
 pub(in crate::child) fn open_or_make(path: &Path) -> io::Result<File> {
     with_dir(path, OpenOptions::new().read(true).append(true).create(true).mode(0o600))
 }
 
-/// A directory that somebody has deleted is made again.
+/// Opens `path`, and recreates its directory if that was deleted.
 fn with_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.open(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => {
@@ -169,7 +168,7 @@ fn with_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
     }
 }
 
-/// For its owner alone: what a child writes may be a secret.
+/// Creates the parent directory for its owner only, because a child's output may contain secrets.
 fn make_dir_of(path: &Path) -> Result<(), FileError> {
     path.parent().map_or(Ok(()), files::private_dir)
 }

@@ -1,5 +1,5 @@
-//! What the following thread does at each look at the file: [`Follower::look`]. All blocking work of a log is
-//! here, and memory stays bounded however much the child writes.
+//! Tails one log file. The log thread calls [`Follower::look`] at each poll. All blocking work on a log happens here,
+//! and memory use is bounded however much the child writes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,16 +14,17 @@ use super::meter::{FloodMeter, Gate, Hidden};
 use super::{Ears, LogState, Sink};
 use crate::child::limits::LogLimits;
 
-/// So much is read at once, and so much of a flood's end is looked at.
+/// Size of one read in bytes, and the amount that is read from the end of a flood.
 pub(super) const CHUNK: usize = 64 << 10;
 
-/// Copies of a file that grows while it is copied, before it is cut as it is.
+/// Maximum attempts per rotation to copy a file that keeps growing during the copy.
 const COPIES: u32 = 3;
 
-/// Looks at a file that grows while it is read, before it is cut as it is.
+/// Maximum attempts to read to the end of a growing file before it is truncated regardless.
 const CATCH_UPS: u32 = 8;
 
-/// How often the place is kept. A killed agent's successor shows again what was shown since.
+/// Interval at which the position is saved. If the agent is killed, the next one forwards the lines since the last save
+/// again.
 const KEEP_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Follower {
@@ -32,7 +33,7 @@ pub(super) struct Follower {
     splitter: Splitter,
     shown: Shown,
     flood: FloodMeter,
-    /// Its length at the last look, and what was added since.
+    /// File length at the last poll. The next field counts the bytes added since.
     seen: u64,
     arrived: u64,
     kept: (Option<Place>, Instant),
@@ -40,7 +41,7 @@ pub(super) struct Follower {
     state: watch::Sender<LogState>,
 }
 
-/// Where lines go.
+/// Destinations of the lines: the rate-limited sink, the tail and the retained lines.
 struct Shown {
     gate: Gate,
     sink: Sink,
@@ -68,7 +69,7 @@ impl Shown {
     }
 
     fn keep(&mut self, line: &[u8]) {
-        // Characters have at most four bytes; of a flood's lines no more than needed is looked at.
+        // A character has at most four bytes. Decode no more than needed, to keep floods cheap.
         let start = &line[..line.len().min(4 * self.tail_chars)];
         let text: String = printable(start).chars().take(self.tail_chars).collect();
         self.ears.keep(&mut self.telling, &text);
@@ -92,7 +93,7 @@ impl Shown {
 }
 
 impl Follower {
-    /// Follows `file`. What of it was followed already is not shown again.
+    /// Creates a tailer for `file`. Lines before the file's current offset are not forwarded again.
     pub(super) fn new(
         file: LogFile,
         limits: LogLimits,
@@ -125,7 +126,7 @@ impl Follower {
         }
     }
 
-    /// Fills the tail from what was followed already.
+    /// Fills the tail from the lines before the current offset, without forwarding them.
     pub(super) fn refill_tail(&mut self) -> io::Result<()> {
         let end = self.file.offset();
         let start = end.saturating_sub(CHUNK as u64);
@@ -141,7 +142,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Reads what is new, shows it, and sets a full file aside. Tells how many bytes arrived.
+    /// Reads and forwards new output, and rotates the file if it is full. Returns the number of new bytes.
     pub(super) fn look(&mut self) -> io::Result<u64> {
         let len = self.file.len()?;
         self.start_over_if_cut(len);
@@ -159,14 +160,14 @@ impl Follower {
         Ok(arrived)
     }
 
-    /// Takes an unfinished last line as it is: the child that wrote it is gone.
+    /// Reads the remaining output of a child that has exited, including an unterminated last line.
     pub(super) fn end_of_child(&mut self) -> io::Result<()> {
         self.look()?;
         self.splitter.finish(|line| self.shown.line(line));
         self.publish(0)
     }
 
-    /// Keeps the place, whenever it was last kept.
+    /// Saves the position now, regardless of the save interval.
     pub(super) fn keep(&mut self) -> io::Result<()> {
         let place = self.file.place(self.splitter.pending())?;
         if self.kept.0 != Some(place) {
@@ -178,7 +179,7 @@ impl Follower {
 
     fn start_over_if_cut(&mut self, len: u64) {
         if len < self.file.offset() {
-            // By someone else: what is there now is new.
+            // Another process truncated the file, so all of its contents are new.
             self.file.go_to(0);
             self.splitter.finish(|line| self.shown.line(line));
             self.seen = 0;
@@ -205,7 +206,7 @@ impl Follower {
         }
     }
 
-    /// Reads to the end, but no further than a flood's bound: the rest is for the next look.
+    /// Reads to the end of the file, up to the backlog limit. The next poll reads the rest.
     fn read_on(&mut self) -> io::Result<()> {
         let stop = self.file.offset() + self.limits.unread_max;
         while self.file.offset() < stop {
@@ -218,8 +219,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Sets a full file aside. While the child writes faster than it is read and copied the file is left to grow
-    /// to twice its size: once the child pauses, nothing need be lost.
+    /// Rotates a full file. While the child writes faster than the file can be read and copied, the file may grow to
+    /// twice its limit, so that nothing is lost if the child pauses.
     fn roll(&mut self) -> io::Result<()> {
         let mut copied = Ok(0);
         for _ in 0..COPIES {
@@ -237,7 +238,7 @@ impl Follower {
         self.catch_up()?;
         let len = self.file.len()?;
         self.skip_to(len);
-        // Also where the copy failed: a full disk must not become fuller.
+        // Truncate even if the copy failed, so that the log stops growing on a full disk.
         self.file.cut()?;
         self.note_growth(len);
         self.seen = 0;
@@ -245,7 +246,7 @@ impl Follower {
         shifted
     }
 
-    /// Reads until nothing is left, or a few times.
+    /// Reads to the end of the file, with a limited number of attempts.
     fn catch_up(&mut self) -> io::Result<()> {
         for _ in 0..CATCH_UPS {
             let len = self.file.len()?;

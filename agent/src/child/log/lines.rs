@@ -1,24 +1,24 @@
-//! Bytes into lines, and lines into text that is safe to show. Pure.
+//! Splits bytes into lines and converts lines to text that is safe to display. Performs no I/O.
 
-/// Collects lines from chunks cut anywhere. Memory is bounded: of a line longer than the limit the rest is
-/// dropped as it comes.
+/// Assembles lines from arbitrarily split chunks. Memory use is bounded, because the part of a line beyond the limit is
+/// dropped as it arrives.
 #[derive(Debug)]
 pub(super) struct Splitter {
     max: usize,
     line: Vec<u8>,
-    /// Bytes of the unfinished line, dropped ones too.
+    /// Length of the unterminated line, including dropped bytes.
     pending: u64,
-    /// The unfinished line's start was never seen: nothing of it counts.
+    /// Whether the start of the unterminated line was skipped. Such a line is discarded.
     headless: bool,
 }
 
 impl Splitter {
-    /// Lines of at most `max` bytes.
+    /// Creates a splitter that truncates lines to `max` bytes.
     pub(super) fn new(max: usize) -> Self {
         Self { max, line: Vec::new(), pending: 0, headless: false }
     }
 
-    /// Takes `bytes`, and gives each line that they finish, without its line feed.
+    /// Consumes `bytes` and calls `each` with every completed line, without its line feed.
     pub(super) fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(&[u8])) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, ends) = match piece.strip_suffix(b"\n") {
@@ -34,7 +34,7 @@ impl Splitter {
         }
     }
 
-    /// Takes the unfinished line, if any, as a line: no more of it will come.
+    /// Emits the unterminated line, if any, as a complete line.
     pub(super) fn finish(&mut self, mut each: impl FnMut(&[u8])) {
         if self.pending > 0 && !self.headless {
             each(&self.line);
@@ -44,20 +44,21 @@ impl Splitter {
         self.headless = false;
     }
 
-    /// Forgets the unfinished line, and the rest of the one that comes next: bytes were skipped.
+    /// Discards the unterminated line and all input up to the next line feed. Call it after skipping bytes.
     pub(super) fn skip(&mut self) {
         self.finish(|_| ());
         self.headless = true;
     }
 
-    /// How many bytes of an unfinished line it was fed.
+    /// Returns the number of bytes consumed for the unterminated line.
     pub(super) fn pending(&self) -> u64 {
         self.pending
     }
 }
 
-/// `line` as text of one line: what is not UTF-8 replaced, control characters escaped, so that no child can
-/// steer a terminal or forge a line of the log; passwords in URLs masked, for nats-server names routes with theirs.
+/// Converts `line` to a single line of text. Replaces invalid UTF-8 and escapes control characters, so that a child
+/// cannot control a terminal or forge a log line. Masks passwords in URLs, because nats-server logs route URLs with
+/// their credentials.
 pub(super) fn printable(line: &[u8]) -> String {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let text = masked(&String::from_utf8_lossy(line));
@@ -72,7 +73,7 @@ pub(super) fn printable(line: &[u8]) -> String {
     shown
 }
 
-/// `text` with `***` for the password in every `scheme://user:password@host`.
+/// Replaces the password in every `scheme://user:password@host` with `***`.
 fn masked(text: &str) -> String {
     const SCHEME_END: &str = "://";
     let mut shown = String::with_capacity(text.len());
@@ -84,7 +85,7 @@ fn masked(text: &str) -> String {
         let authority = &url[..authority.unwrap_or(url.len())];
         let (login, has_password) = match authority.rfind('@') {
             Some(at) => (&authority[..at], true),
-            // A line that was cut off before the host may end with a part of a password.
+            // A line that was truncated before the host may end with part of a password.
             None => (authority, authority.len() == url.len()),
         };
         match login.split_once(':') {
@@ -100,7 +101,7 @@ fn masked(text: &str) -> String {
     shown
 }
 
-/// Is this, after a host and a colon, a port, or the rest of an IPv6 address with its port?
+/// Returns whether the text after a colon could be a port, or the rest of an IPv6 address with its port.
 fn is_port(text: &str) -> bool {
     text.chars().all(|char| char.is_ascii_hexdigit() || ":]".contains(char)) && text.len() <= 45
 }
@@ -123,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_cuts_make_no_difference(text in "[ab\n]{0,60}", cut in 0usize..60) {
+        fn lines_do_not_depend_on_chunk_boundaries(text in "[ab\n]{0,60}", cut in 0usize..60) {
             let cut = cut.min(text.len());
             let expected: Vec<Vec<u8>> = text.lines().map(|line| line[..line.len().min(5)].into()).collect();
             let (head, tail) = text.as_bytes().split_at(cut);
@@ -131,13 +132,13 @@ mod tests {
         }
 
         #[test]
-        fn nothing_printable_controls_a_terminal(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn printable_text_has_no_control_characters_except_tab(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(printable(&bytes).chars().all(|char| char == '\t' || !char.is_control()));
         }
     }
 
     #[test]
-    fn a_line_whose_start_was_skipped_does_not_count() {
+    fn line_with_a_skipped_start_is_discarded() {
         let mut splitter = Splitter::new(9);
         let mut lines = Vec::new();
         splitter.feed(b"lost", |line| lines.push(line.to_vec()));
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_in_urls_are_masked_and_nothing_else() {
+    fn only_passwords_in_urls_are_masked() {
         for (line, shown) in [
             (
                 "Removed route nats://forest:s3cret@[fd00::1]:6222",
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_readable() {
+    fn control_characters_are_escaped_and_invalid_utf8_is_replaced() {
         assert_eq!(printable(b"\x1b[31mred\xff\r"), "\\u{1b}[31mred\u{fffd}");
     }
 }

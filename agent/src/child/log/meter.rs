@@ -1,10 +1,10 @@
-//! How much of a log may be shown, and whether it is a flood. Pure: the time comes in.
+//! Rate limiting and flood detection for a log. The caller passes in the current time.
 
 use std::time::{Duration, Instant};
 
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Lets a number of lines a second through and counts the others.
+/// Rate limiter that passes a fixed number of lines per second and counts the rest.
 #[derive(Debug)]
 pub(super) struct Gate {
     per_window: u32,
@@ -13,16 +13,16 @@ pub(super) struct Gate {
     hidden: Hidden,
 }
 
-/// What was not shown.
+/// Amount of output that was suppressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Hidden {
     pub(super) lines: u64,
-    /// Bytes that nobody counted as lines.
+    /// Bytes that were skipped without being split into lines.
     pub(super) bytes: u64,
 }
 
 impl Gate {
-    /// So many lines a second.
+    /// Creates a limiter that passes `per_window` lines per second.
     pub(super) fn new(per_window: u32, now: Instant) -> Self {
         Self { per_window, since: now, passed: 0, hidden: Hidden::default() }
     }
@@ -37,12 +37,12 @@ impl Gate {
         open
     }
 
-    /// Counts bytes that were not even read.
+    /// Counts bytes that were skipped without being read.
     pub(super) fn skipped(&mut self, bytes: u64) {
         self.hidden.bytes += bytes;
     }
 
-    /// Opens the next window when it is time, and then tells what was hidden, once.
+    /// Starts the next window if the current one has elapsed, and returns what was suppressed in it, if anything.
     pub(super) fn turn(&mut self, now: Instant) -> Option<Hidden> {
         if now.duration_since(self.since) < WINDOW {
             return None;
@@ -53,7 +53,7 @@ impl Gate {
     }
 }
 
-/// Sees that more arrives than anyone can read.
+/// Detects a log flood: output at a rate too high to be useful.
 #[derive(Debug)]
 pub(super) struct FloodMeter {
     limit: u64,
@@ -64,12 +64,13 @@ pub(super) struct FloodMeter {
 }
 
 impl FloodMeter {
-    /// More than `limit` bytes within a second are a flood, which stays one for `hold` after.
+    /// Creates a meter that reports a flood when more than `limit` bytes arrive within a second, and for `hold`
+    /// afterwards.
     pub(super) fn new(limit: u64, hold: Duration, now: Instant) -> Self {
         Self { limit, hold, since: now, bytes: 0, until: None }
     }
 
-    /// Notes that `bytes` have arrived; is it a flood?
+    /// Records that `bytes` have arrived, and returns whether the log is flooding.
     pub(super) fn note(&mut self, bytes: u64, now: Instant) -> bool {
         if now.duration_since(self.since) >= WINDOW {
             self.since = now;
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_beyond_the_rate_are_counted_and_told_once() {
+    fn lines_over_the_rate_limit_are_counted_and_reported_once() {
         let start = Instant::now();
         let mut gate = Gate::new(2, start);
         assert_eq!([(); 5].map(|()| gate.pass()), [true, true, false, false, false]);
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_stays_one_for_a_while() {
+    fn flood_stays_reported_for_the_hold_time() {
         let start = Instant::now();
         let hold = Duration::from_secs(10);
         let mut meter = FloodMeter::new(100, hold, start);

@@ -1,7 +1,8 @@
-//! A child's output: `<state_dir>/log/<name>.log`, bounded on disk, followed line by line into the agent's log, and its
-//! end kept for /health. One thread does so for all children.
+//! Captures a child's output in `<state_dir>/log/<name>.log`. The file is bounded in size, its lines are forwarded to
+//! the agent's log, and its tail is kept for `/health`. One thread does this for all children.
 //!
-//! A file and not a pipe, for a pipe ends with its reader: a Go program dies at the next line it writes, or hangs.
+//! Output goes to a file because a pipe breaks when its reader exits. A Go program then dies or hangs at its next
+//! write.
 
 mod ears;
 mod file;
@@ -29,16 +30,16 @@ use self::reader::{Question, Task};
 pub(super) struct LogState {
     /// The last lines, oldest first.
     pub(super) tail: Vec<String>,
-    /// Of its present run, or the last one, what matters for as long as that lasts: how it began, then the rest.
+    /// Significant lines of the current or most recent run, beginning with its start line.
     pub(super) telling: Vec<String>,
-    /// More arrives than anyone can read.
+    /// Whether the child's output exceeds the flood threshold.
     pub(super) flood: bool,
 }
 
-/// Takes each line that is shown.
+/// Callback that receives each forwarded line.
 pub(super) type Sink = Box<dyn FnMut(&str) + Send>;
 
-/// Shows a line in the agent's log.
+/// Returns a sink that writes lines to the agent's log.
 pub(super) fn to_tracing(child: &str) -> Sink {
     let child = child.to_owned();
     Box::new(move |line| tracing::info!(target: "engine", child, "{line}"))
@@ -48,7 +49,7 @@ pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
     state_dir.join("log").join(format!("{name}.log"))
 }
 
-/// Makes the directory of the logs, for its owner alone: what a child writes may be a secret.
+/// Creates the log directory for its owner only, because a child's output may contain secrets.
 pub(super) fn make_dir(state_dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
 
@@ -56,7 +57,7 @@ pub(super) fn make_dir(state_dir: &Path) -> io::Result<()> {
     builder.recursive(true).mode(0o700).create(state_dir.join("log"))
 }
 
-/// A log that is followed. Dropped, it is looked at once more, its place is kept, and nobody follows it any more.
+/// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
 pub(super) struct Log {
     id: u64,
     state: watch::Receiver<LogState>,
@@ -64,29 +65,28 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// What is known of it; changes as the child writes.
+    /// Returns a receiver for the log's state, which changes as the child writes.
     pub(super) fn state(&self) -> watch::Receiver<LogState> {
         self.state.clone()
     }
 
-    /// Waits until the file is followed, so that nothing of a child started after this is missed; or until it
-    /// could not be opened.
+    /// Waits until the file is being tailed or has failed to open. No output of a child started afterwards is missed.
     pub(super) async fn followed(&self) {
         self.ask(Question::Followed).await;
     }
 
-    /// A child is about to write: it is heard as soon as any.
+    /// Restores the normal poll interval, because a child is about to write.
     pub(super) fn heed(&self) {
-        // Nobody waits for the answer.
+        // The response is not needed.
         let _ = self.tasks.send(Task::Ask(self.id, Question::Followed, oneshot::channel().0));
     }
 
-    /// The child is gone: waits until all it wrote is in the state, its unfinished last line too.
+    /// Waits until all output of a child that has exited is in the state, including an unterminated last line.
     pub(super) async fn child_ended(&self) {
         self.ask(Question::ChildEnded).await;
     }
 
-    /// Follows it no longer, and waits until its place is kept.
+    /// Stops tailing and waits until the position is saved.
     pub(super) async fn close(self) {
         self.ask(Question::Close).await;
     }
@@ -94,7 +94,7 @@ impl Log {
     async fn ask(&self, question: Question) {
         let (done, wait) = oneshot::channel();
         if self.tasks.send(Task::Ask(self.id, question, done)).is_ok() {
-            // Not answered: a log that cannot be opened was complained of.
+            // There is no response if the log cannot be opened. That error has already been logged.
             let _ = wait.await;
         }
     }
@@ -102,7 +102,7 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        // Of one that was closed nothing is left to do.
+        // This does nothing if the log is already closed.
         let _ = self.tasks.send(Task::Ask(self.id, Question::Close, oneshot::channel().0));
     }
 }

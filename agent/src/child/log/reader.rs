@@ -1,4 +1,5 @@
-//! The thread that follows the logs of all children. They lie on one disk: where that hangs, all of them do.
+//! The thread that tails the logs of all children. One thread is enough, because the logs share a disk and would all
+//! block if it hung.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,12 +16,12 @@ use super::follower::{CHUNK, Follower};
 use super::{Ears, Log, LogState, Sink};
 use crate::child::limits::LogLimits;
 
-/// Much has arrived at a look if more than this has.
+/// Bytes per poll above which a log is polled faster.
 const MUCH: u64 = CHUNK as u64;
-/// A log in which nothing was written for so long is looked at more seldom: of four children three mostly do not run.
+/// Time without output after which a log is polled less often. Usually three of the four children are not running.
 const QUIET: Duration = Duration::from_secs(30);
 
-/// Who has logs followed. The thread ends with the last of its handles and logs.
+/// Handle of the log thread. The thread exits when all handles and logs have been dropped.
 #[derive(Debug, Clone)]
 pub(in crate::child) struct Reader {
     tasks: mpsc::Sender<Task>,
@@ -28,16 +29,17 @@ pub(in crate::child) struct Reader {
 
 pub(super) enum Task {
     Follow(u64, Box<Followed>),
-    /// Answered once it is done; not at all where the log cannot be opened, which was complained of.
+    /// A request that is acknowledged when it is done. If the log cannot be opened, the error is logged and no
+    /// acknowledgement is sent.
     Ask(u64, Question, oneshot::Sender<()>),
 }
 
 pub(super) enum Question {
-    /// Is all that is in the file in the state?
+    /// Read everything in the file into the state.
     Followed,
-    /// The same, its unfinished last line too.
+    /// Read everything in the file into the state, including an unterminated last line.
     ChildEnded,
-    /// The place is kept, and nobody follows the log any more.
+    /// Save the position and stop tailing.
     Close,
 }
 
@@ -48,7 +50,7 @@ impl Reader {
         Ok(Self { tasks })
     }
 
-    /// Follows the log at `path` into `sink`.
+    /// Starts tailing the log at `path` into `sink`.
     pub(in crate::child) fn follow(&self, path: PathBuf, limits: LogLimits, ears: Ears, sink: Sink) -> Log {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -62,7 +64,7 @@ impl Reader {
             heard: Instant::now(),
             due: Instant::now(),
         };
-        // The thread lives as long as this handle.
+        // The send cannot fail, because the thread runs as long as this handle exists.
         let _ = self.tasks.send(Task::Follow(id, Box::new(followed)));
         Log { id, state, tasks: self.tasks.clone() }
     }
@@ -82,7 +84,7 @@ fn work(inbox: &mpsc::Receiver<Task>) {
                 if let Some(mut log) = logs.remove(&id) {
                     log.close();
                 }
-                // The one who asked may have gone, here and below.
+                // The requester may no longer be waiting, here and below.
                 let _ = done.send(());
             }
             Ok(Task::Ask(id, question, done)) => {
@@ -97,22 +99,22 @@ fn work(inbox: &mpsc::Receiver<Task>) {
             }
         }
         let now = Instant::now();
-        // Waking costs more than looking: quiet logs go along with any other.
+        // A wakeup costs more than a poll, so idle logs are polled whenever the thread is awake.
         let is_due = |log: &&mut Followed| log.due <= now || log.heard + QUIET <= now;
         logs.values_mut().filter(is_due).for_each(Followed::look);
     }
 }
 
-/// One log.
+/// The log thread's state for one log.
 pub(super) struct Followed {
     path: PathBuf,
     limits: LogLimits,
-    /// Until it could be opened.
+    /// Arguments for the tailer, held until the file has been opened.
     wanted: Option<(Ears, Sink, watch::Sender<LogState>)>,
     follower: Option<Follower>,
-    /// A failure is said once, and again only after it was gone.
+    /// Whether the current failure has been logged. Reset by the next success.
     has_complained: bool,
-    /// When something was written last, or somebody asked.
+    /// Time of the last output or request.
     heard: Instant,
     due: Instant,
 }
@@ -127,13 +129,14 @@ impl Followed {
         self.due = now + pause(self.limits.poll, arrived, now.saturating_duration_since(self.heard));
     }
 
-    /// Has it been opened by now? Nothing can be known of one that was not, and who asks shall not wait for that.
+    /// Handles a request and returns whether the log is open. The requester must not wait for a log that cannot be
+    /// opened.
     fn answer(&mut self, question: &Question) -> bool {
         match question {
             Question::ChildEnded => self.tried(Follower::end_of_child),
             _ => self.tried(|follower| follower.look().map(drop)),
         };
-        // A child writes soon, or another follows it.
+        // Output is likely soon, from this child or its replacement.
         self.heard = Instant::now();
         self.due = self.heard + self.limits.poll;
         self.follower.is_some()
@@ -144,7 +147,8 @@ impl Followed {
         self.tried(Follower::keep);
     }
 
-    /// Does something with the log, which is opened if it was not yet. A panic is a failure of this log alone.
+    /// Runs `work` on the tailer, opening the log first if necessary. A panic is caught, so that it affects only this
+    /// log.
     fn tried<T>(&mut self, work: impl FnOnce(&mut Follower) -> io::Result<T>) -> Option<T> {
         let done = catch_unwind(AssertUnwindSafe(|| match &mut self.follower {
             Some(follower) => work(follower),
@@ -174,7 +178,8 @@ impl Followed {
     }
 }
 
-/// Until the next look, after one at which so much had `arrived` in a log that has been `quiet` for so long.
+/// Returns the delay until the next poll, given the bytes that `arrived` at this poll and how long the log has been
+/// `quiet`.
 fn pause(usual: Duration, arrived: u64, quiet: Duration) -> Duration {
     match arrived {
         0 if quiet >= QUIET => usual * 5,
@@ -194,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_looked_at_as_often_as_something_is_written() {
+    fn poll_interval_adapts_to_the_output_rate() {
         let usual = Duration::from_millis(200);
         assert_eq!(pause(usual, MUCH + 1, Duration::ZERO), usual / 10);
         assert_eq!(pause(usual, 1, Duration::ZERO), usual);

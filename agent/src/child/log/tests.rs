@@ -1,4 +1,4 @@
-//! The follower on real files, looked at by hand.
+//! Tests of the log tailer on real files, mostly polled manually.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -10,7 +10,7 @@ use super::follower::Follower;
 use super::*;
 use crate::child::limits::LogLimits;
 
-/// A log in a directory of its own, and a child's hand on it.
+/// Fixture: a log in a temporary directory, and the lines forwarded from it.
 struct Given {
     dir: tempfile::TempDir,
     limits: LogLimits,
@@ -53,7 +53,7 @@ impl Given {
 }
 
 #[test]
-fn the_next_follower_goes_on_where_the_last_one_stopped() {
+fn new_tailer_resumes_at_the_saved_position() {
     let given = Given::new(|limits| limits.tail_lines = 2);
     let (mut follower, state) = given.follower();
     let mut child = given.child();
@@ -78,7 +78,7 @@ fn the_next_follower_goes_on_where_the_last_one_stopped() {
 }
 
 #[test]
-fn a_log_without_a_kept_place_is_followed_from_its_end() {
+fn tailer_starts_at_the_end_without_a_saved_position() {
     let given = Given::new(|_| ());
     writeln!(given.child(), "old").unwrap();
     let (mut follower, state) = given.follower();
@@ -88,7 +88,7 @@ fn a_log_without_a_kept_place_is_followed_from_its_end() {
 }
 
 #[test]
-fn an_unfinished_last_line_counts_once_the_child_is_gone() {
+fn unterminated_last_line_is_emitted_when_the_child_exits() {
     let given = Given::new(|_| ());
     let (mut follower, state) = given.follower();
     write!(given.child(), "panic: \x1b[1mbad\x1b[0m").unwrap();
@@ -99,7 +99,7 @@ fn an_unfinished_last_line_counts_once_the_child_is_gone() {
 }
 
 #[test]
-fn a_full_file_is_set_aside_under_the_childs_hand_and_no_line_is_lost() {
+fn rotation_loses_no_lines_while_the_child_holds_the_file_open() {
     let given = Given::new(|limits| {
         limits.file_bytes = 1000;
         limits.lines_per_second = 10_000;
@@ -121,7 +121,7 @@ fn a_full_file_is_set_aside_under_the_childs_hand_and_no_line_is_lost() {
 }
 
 #[test]
-fn a_flood_is_told_and_neither_shown_nor_kept_whole() {
+fn flood_is_reported_rate_limited_and_bounded_on_disk() {
     let given = Given::new(|limits| {
         limits.file_bytes = 100_000;
         limits.unread_max = 200_000;
@@ -142,7 +142,7 @@ fn a_flood_is_told_and_neither_shown_nor_kept_whole() {
 }
 
 #[test]
-fn a_line_without_end_is_cut_and_memory_bounded() {
+fn overlong_line_is_truncated() {
     let given = Given::new(|_| ());
     let (mut follower, state) = given.follower();
     let mut child = given.child();
@@ -156,7 +156,7 @@ fn a_line_without_end_is_cut_and_memory_bounded() {
 }
 
 #[test]
-fn a_file_cut_or_replaced_by_someone_else_is_followed_on() {
+fn tailer_continues_after_the_file_is_truncated_deleted_or_replaced() {
     let given = Given::new(|_| ());
     let (mut follower, _state) = given.follower();
     let mut child = given.child();
@@ -176,7 +176,7 @@ fn a_file_cut_or_replaced_by_someone_else_is_followed_on() {
 }
 
 #[tokio::test]
-async fn a_log_that_cannot_be_opened_yet_is_followed_once_it_can_be() {
+async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
     let given = Given::new(|limits| limits.poll = Duration::from_millis(5));
     let dir = given.dir.path().join("later");
     std::fs::write(&dir, "in the way").unwrap();
@@ -185,7 +185,7 @@ async fn a_log_that_cannot_be_opened_yet_is_followed_once_it_can_be() {
     log.child_ended().await;
     std::fs::remove_file(&dir).unwrap();
     log.followed().await;
-    // It makes the directory, too.
+    // The log thread also creates the directory.
     let opened = || OpenOptions::new().append(true).open(dir.join("engine.log")).ok();
     let mut child = loop {
         if let Some(child) = opened() {
@@ -203,7 +203,7 @@ async fn a_log_that_cannot_be_opened_yet_is_followed_once_it_can_be() {
 }
 
 #[tokio::test]
-async fn a_panic_at_one_log_leaves_the_others_followed() {
+async fn panic_in_one_log_does_not_affect_the_others() {
     let given = Given::new(|_| ());
     let reader = Reader::start().unwrap();
     let follow = |name: &str, sink: Sink| {

@@ -1,5 +1,6 @@
-//! When a child is started, ended and started again, as a pure function: [`step`]. It knows no process and no
-//! clock; time and jitter come in with each event, the supervisor carries out the actions.
+//! The state machine that decides when a child is started, stopped and restarted: the pure function [`step`]. It has no
+//! access to processes or clocks. Time and jitter are passed in with each event, and the supervisor task applies the
+//! actions.
 //!
 //! ```text
 //!            want run                 spawned
@@ -13,11 +14,13 @@
 //!                                     └ exited, to be replaced ──► Backoff
 //! ```
 //!
-//! Where another program is to come, or the end was on purpose, it leads to `Starting` without a wait.
+//! If a different command is to run next, or the exit was planned, an exit leads to `Starting` without backoff.
 //!
-//! It promises: at most one process (a spawn is asked for only when none lives and none is asked for already);
-//! a wait between `backoff_first` and `backoff_max`, but for a moment alone after long health; a wanted stop ends in `Stopped` once the killed process is
-//! reported gone.
+//! Guarantees:
+//!
+//! - There is at most one process. A spawn is requested only when none is running and no spawn is pending.
+//! - The backoff is between `backoff_first` and `backoff_max`, except for a shorter one after a long healthy run.
+//! - A requested stop reaches `Stopped` once the process is reported to have exited.
 
 #[cfg(test)]
 mod tests;
@@ -27,55 +30,55 @@ use std::time::Duration;
 
 use super::limits::Limits;
 
-/// What is wanted of the child.
+/// Desired state of the child.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Goal {
     Run,
-    /// It shall not, for this reason (a fragment for a person).
+    /// The child should not run, for this human-readable reason.
     Stop(String),
 }
 
-/// Where the child is. Times are since the supervisor's start.
+/// Lifecycle phase of the child. Times are measured from the start of the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nothing was wanted yet, nothing was found.
+    /// No desired state has been set, and no running child was found.
     Idle,
     Starting,
     Running {
-        /// Since when, as far as this supervisor knows.
+        /// Time at which the child was started or adopted.
         since: Duration,
     },
-    /// It ended or could not be started, and will be tried again.
+    /// The child exited or failed to start, and will be retried.
     Backoff {
         until: Duration,
     },
     Stopping {
-        /// When it got its TERM.
+        /// Time at which SIGTERM was sent.
         since: Duration,
         killed: bool,
     },
     Stopped,
 }
 
-/// All that the decisions rest on.
+/// Complete state of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct State {
-    /// What is wanted; `None` until something was said, and then a found child is left as it is.
+    /// Desired state. It is `None` until one is set, and an adopted child is left alone until then.
     pub(super) goal: Option<Goal>,
     pub(super) phase: Phase,
-    /// Starts after the first.
+    /// Number of restarts.
     pub(super) restarts: u64,
-    /// Failures in a row: exits and refused spawns.
+    /// Number of consecutive failures, counting exits and failed spawns.
     pub(super) attempt: u32,
-    /// Too many exits within the window; until it was healthy for long.
+    /// Set by too many exits within the crash window. Cleared by a long healthy run.
     pub(super) crash_loop: bool,
-    /// Its last TERM went unanswered; until it is started again.
+    /// Set when the child does not exit in time on SIGTERM. Cleared at the next start.
     pub(super) ignores_term: bool,
-    /// It was ended to make way for the next, which waits as after any other end.
+    /// Whether the process was stopped in order to be replaced. The normal backoff applies to its replacement.
     replaced: bool,
-    /// Its end is on purpose, whoever brings it about: the next starts at once.
+    /// Whether the coming exit is planned, even if another process causes it. The replacement starts immediately.
     pub(super) excused: bool,
-    /// The next start follows no end but one on purpose.
+    /// Whether the next start follows a planned change of command, and so does not count as a restart.
     no_restart: bool,
     exits: VecDeque<Duration>,
     healthy_since: Option<Duration>,
@@ -104,48 +107,50 @@ impl Default for State {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
     Want(Goal),
-    /// A child of an earlier agent was found alive; only ever the first event.
+    /// A running child of a previous agent was found. This can only be the first event.
     Adopted,
     Spawned,
     SpawnFailed,
-    /// The process is gone, with all it left behind.
+    /// The process has exited and its leftovers have been killed.
     Exited,
-    /// The same, and another program comes in its place at once: that one has not failed yet.
+    /// The process has exited and a different command runs next. There is no backoff, because that command has not
+    /// failed.
     MadeWay {
-        /// It was ended for that one, whose start is no restart.
+        /// Whether the process was stopped for that command. If so, the start does not count as a restart.
         on_purpose: bool,
     },
     Healthy,
     Unhealthy,
-    /// What made it fail is gone: no reason to wait any longer.
+    /// The cause of the failure is gone, so the backoff ends now.
     Retry,
-    /// The process that lives is of no use, and is to make way for the next.
+    /// The running process must be stopped and replaced.
     Replace,
-    /// Somebody is about to end the process that lives, for the next one's sake: that is no failure.
+    /// The running process is about to be stopped externally for a planned restart, which is not a failure.
     Excused,
     Tick,
 }
 
-/// When an event comes in.
+/// The time and randomness that accompany an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Now {
-    /// Time since the supervisor's start; never goes back.
+    /// Monotonic time since the start of the supervisor.
     pub(super) at: Duration,
     /// A random number from 0 to 1.
     pub(super) jitter: f64,
 }
 
-/// What the supervisor has to do.
+/// An action for the supervisor task to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Start a process; answered by [`Event::Spawned`] or [`Event::SpawnFailed`].
+    /// Start a process. The result is [`Event::Spawned`] or [`Event::SpawnFailed`].
     Spawn,
     Term,
-    /// Kill it and its group.
+    /// Kill the process and its process group.
     Kill,
 }
 
-/// One step: what comes of `event` at `now`. Events that do not fit the phase change nothing.
+/// Applies `event` at `now`, and returns the new state and the actions to take. An event that does not apply to the
+/// current phase is ignored.
 pub(super) fn step(mut state: State, event: Event, now: Now, limits: &Limits) -> (State, Vec<Action>) {
     state.forgive(now.at, limits);
     let mut actions = Vec::new();
@@ -155,7 +160,7 @@ pub(super) fn step(mut state: State, event: Event, now: Now, limits: &Limits) ->
 }
 
 impl State {
-    /// When the next [`Event::Tick`] is due; `None`: nothing waits for time.
+    /// Returns the time of the next [`Event::Tick`], or `None` if no timer is pending.
     pub(super) fn deadline(&self, limits: &Limits) -> Option<Duration> {
         match self.phase {
             Phase::Backoff { until } => Some(until),
@@ -239,7 +244,7 @@ impl State {
         }
     }
 
-    /// Compares what is wanted with what is.
+    /// Moves the phase towards the desired state.
     fn pursue(&mut self, at: Duration) -> Option<Action> {
         match (&self.goal, self.phase) {
             (Some(Goal::Run), Phase::Idle | Phase::Stopped) => {
@@ -258,7 +263,7 @@ impl State {
         }
     }
 
-    /// What time alone brings about.
+    /// Handles expired timers.
     fn due(&mut self, at: Duration, limits: &Limits) -> Option<Action> {
         match self.phase {
             Phase::Backoff { until } if at >= until => {
@@ -286,7 +291,8 @@ impl State {
         self.phase = Phase::Running { since: at };
     }
 
-    /// One that has long been healthy met with an accident, most likely: each moment of waiting is one without its streams.
+    /// Handles an unexpected exit. A child that was healthy for a long time gets a minimal backoff, because the exit
+    /// was probably a one-off and its streams are unavailable until it is back.
     fn died(&mut self, now: Now, limits: &Limits) {
         let was_proven = self.is_proven(now.at, limits);
         self.note_exit(now.at, limits);
@@ -313,7 +319,7 @@ impl State {
         self.phase = Phase::Backoff { until: now.at + wait };
     }
 
-    /// Long health wipes out the past.
+    /// Resets the failure history after a long healthy run.
     fn forgive(&mut self, at: Duration, limits: &Limits) {
         if self.is_proven(at, limits) {
             self.attempt = 0;
@@ -323,8 +329,8 @@ impl State {
     }
 }
 
-/// The wait before the next start: doubled with each failure, from half of that to one and a half, so that the
-/// nodes of a forest do not start in step; a crash loop waits about the longest time at once.
+/// Returns the delay before the next start. It doubles with each failure and is jittered by a factor of 0.5 to 1.5, so
+/// that the nodes of a forest do not restart in lockstep. A crash loop goes straight to the maximum, with jitter.
 fn backoff(attempt: u32, crash_loop: bool, jitter: f64, limits: &Limits) -> Duration {
     let doubled = 2u32.saturating_pow(attempt);
     let base = limits.backoff_first.saturating_mul(doubled).min(limits.backoff_max);

@@ -1,10 +1,10 @@
-//! The machine in a small world of its own: a process that is there or not, and a clock.
+//! Tests of the state machine against a model of one process and a clock.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a random world does next.
+/// An input that the model applies next.
 #[derive(Debug, Clone, Copy)]
 enum Happening {
     WantRun,
@@ -12,7 +12,7 @@ enum Happening {
     SpawnWorks,
     SpawnFails,
     Dies,
-    /// Another program comes in its place.
+    /// The process exits and a different command runs next.
     MakesWay,
     Healthy,
     Unhealthy,
@@ -22,7 +22,7 @@ enum Happening {
     Nothing,
 }
 
-/// The machine and the one process there may be.
+/// The state machine together with the model of its process.
 struct World {
     limits: Limits,
     state: State,
@@ -34,7 +34,7 @@ struct World {
     wanted: bool,
     replaced: bool,
     excused: bool,
-    /// Exits that were not wanted, and long health, as an independent account of the crash loop.
+    /// Times of unplanned exits. This and the next two fields track crash loops independently of the state machine.
     exits: Vec<Duration>,
     healthy_since: Option<Duration>,
     looped: bool,
@@ -175,7 +175,7 @@ impl World {
         self.feed(event, jitter);
     }
 
-    /// A process that only KILL ends, ticks at each deadline.
+    /// Runs until no timer is pending, ticking at each deadline. The modelled process exits only on SIGKILL.
     fn run_to_rest(&mut self) {
         for _ in 0..8 {
             if self.asked {
@@ -217,7 +217,7 @@ fn life() -> impl Strategy<Value = Vec<(Happening, u64, f64)>> {
 
 proptest! {
     #[test]
-    fn never_two_processes_backoff_bounded_crash_loop_exact(life in life()) {
+    fn random_events_keep_one_process_bounded_backoff_and_exact_crash_loop_flag(life in life()) {
         let mut world = World::new();
         for (happening, pause, jitter) in life {
             world.at += Duration::from_millis(pause);
@@ -226,7 +226,7 @@ proptest! {
     }
 
     #[test]
-    fn every_wanted_stop_ends_in_stopped(life in life()) {
+    fn requested_stop_always_reaches_stopped(life in life()) {
         let mut world = World::new();
         for (happening, pause, jitter) in life {
             world.at += Duration::from_millis(pause);
@@ -243,7 +243,7 @@ fn secs(secs: u64) -> Duration {
 }
 
 #[test]
-fn waits_double_and_long_health_resets_them() {
+fn backoff_doubles_and_resets_after_a_long_healthy_run() {
     let mut world = World::new();
     world.happen(Happening::WantRun, 0.5);
     let mut waits = Vec::new();
@@ -264,7 +264,7 @@ fn waits_double_and_long_health_resets_them() {
     world.happen(Happening::Nothing, 0.5);
     assert_eq!(world.state.attempt, 0);
 
-    // It is back in a moment, once.
+    // Only the first exit after a long healthy run gets the minimal backoff.
     for wait in [Duration::from_millis(50), secs(2)] {
         world.happen(Happening::Dies, 0.5);
         world.at += wait;
@@ -276,7 +276,7 @@ fn waits_double_and_long_health_resets_them() {
 }
 
 #[test]
-fn a_term_unanswered_is_flagged_before_the_kill_and_until_the_next_start() {
+fn ignored_sigterm_is_flagged_from_before_the_kill_until_the_next_start() {
     let mut world = World::new();
     world.happen(Happening::WantRun, 0.5);
     world.happen(Happening::SpawnWorks, 0.5);
@@ -296,7 +296,7 @@ fn a_term_unanswered_is_flagged_before_the_kill_and_until_the_next_start() {
 }
 
 #[test]
-fn wanted_again_while_it_stops_it_starts_once_it_is_gone() {
+fn run_request_while_stopping_starts_the_child_after_it_exits() {
     let mut world = World::new();
     for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::WantStop] {
         world.happen(happening, 0.5);
@@ -308,13 +308,13 @@ fn wanted_again_while_it_stops_it_starts_once_it_is_gone() {
 }
 
 #[test]
-fn one_that_is_replaced_is_killed_after_its_grace_and_the_next_one_waits() {
+fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() {
     let mut world = World::new();
     for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Replace] {
         world.happen(happening, 0.5);
     }
     assert!(world.termed && !world.killed);
-    // Asked for again, it gets no second TERM.
+    // A repeated request does not send a second SIGTERM.
     world.happen(Happening::Replace, 0.5);
     world.at += world.limits.grace;
     world.happen(Happening::Nothing, 0.5);
@@ -327,7 +327,7 @@ fn one_that_is_replaced_is_killed_after_its_grace_and_the_next_one_waits() {
 }
 
 #[test]
-fn after_an_end_on_purpose_the_next_comes_at_once_and_after_its_own_it_waits() {
+fn planned_exit_restarts_immediately_and_unplanned_exit_backs_off() {
     let mut world = World::new();
     for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Excused, Happening::Dies] {
         world.happen(happening, 0.5);
@@ -340,7 +340,7 @@ fn after_an_end_on_purpose_the_next_comes_at_once_and_after_its_own_it_waits() {
 }
 
 #[test]
-fn another_program_comes_at_once_and_is_a_restart_only_after_an_end_of_its_own() {
+fn new_command_starts_at_once_and_counts_as_restart_only_after_unplanned_exit() {
     let mut world = World::new();
     for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Replace, Happening::MakesWay] {
         world.happen(happening, 0.5);
@@ -358,7 +358,7 @@ fn another_program_comes_at_once_and_is_a_restart_only_after_an_end_of_its_own()
 }
 
 #[test]
-fn a_found_child_is_left_as_it_is_until_something_is_wanted() {
+fn adopted_child_keeps_running_until_a_stop_is_requested() {
     let mut world = World::new();
     world.alive = true;
     world.feed(Event::Adopted, 0.5);

@@ -1,5 +1,6 @@
-//! That this node is to leave, and what came of it: a file in state_dir, written by `forest-agent leave`, read and
-//! answered by the daemon, so that neither's end is the end of it.
+//! The leave request: a file in `state_dir` that records that this node should leave, and the result.
+//!
+//! `forest-agent leave` writes the request and the daemon updates it, so it survives the exit of either process.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +10,32 @@ use serde_json::Value;
 use crate::jetstream::streams::Stream;
 use crate::state::{File, Kept, StateFile};
 
-/// How far it is.
+/// The status of a leave request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// A person wants it.
+    /// The operator has requested the leave, and it is not finished.
     Wanted,
-    /// It was refused: the node stays.
+    /// The request was refused and the node stays.
     Refused,
-    /// It has left.
+    /// The node has left.
     Left,
 }
 
-/// A stream that was pinned to another node, or got company, so that it moves there.
+/// The original settings of a stream that was pinned to another node or scaled up in order to move it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// Its placement before.
+    /// The placement before the move.
     pub placement: Value,
-    /// Its last message's number before: the copy has no smaller one.
+    /// The last sequence number before the move. The new replica must have reached at least this number.
     pub last_seq: u64,
-    /// How many replicas it had before, where it has more for as long as it moves.
+    /// The replica count before the move, if the stream was scaled up to move it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<usize>,
 }
 
 impl Pin {
-    /// The stream's configuration as it was.
+    /// Returns the configuration of `stream` with its original placement and replica count.
     #[must_use]
     pub fn undo(&self, stream: &Stream) -> Value {
         let replicas = self.replicas.unwrap_or(stream.replicas);
@@ -43,32 +44,33 @@ impl Pin {
     }
 }
 
-/// The file's content.
+/// A leave request and its progress, as stored in the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
-    /// The forest.
+    /// Id of the forest.
     pub forest_id: String,
-    /// The node.
+    /// Id of the leaving node.
     pub node_id: String,
-    /// Tells one request from the next.
+    /// Random id that distinguishes this request from others.
     pub request: String,
-    /// Whatever is lost?
+    /// Whether to leave even if data is lost.
     pub force: bool,
-    /// How far.
+    /// Status of the request.
     pub state: State,
-    /// Why it was refused; a stable code.
+    /// Stable reason code if the request was refused.
     pub reason: Option<String>,
-    /// What is being done, or what came of it.
+    /// Description of the current activity or of the result.
     pub message: String,
-    /// Streams that are pinned to another node for now.
+    /// Streams that are temporarily reconfigured for a move, by name.
     pub pinned: BTreeMap<String, Pin>,
-    /// Streams whose only copy was moved.
+    /// Streams whose only replica was moved.
     pub moved: Vec<String>,
-    /// Streams that have fewer replicas now, for no more nodes stay.
+    /// Streams that were scaled down because too few nodes remain.
     pub lowered: Vec<String>,
-    /// Streams that would be lost (refused), or are (forced).
+    /// Streams that would be lost (if the request was refused) or were lost (if it was forced).
     pub lost: Vec<String>,
-    /// This node has moved, or by force given up, all that only it had. Others can write that it is out, and not this.
+    /// Whether this node has moved, or abandoned by force, all data that only it had. Other nodes can record on the
+    /// share that this node was removed, but they cannot set this local flag.
     pub emptied: bool,
 }
 
@@ -80,11 +82,11 @@ impl Kept for Intent {
     }
 }
 
-/// The file.
+/// The state file that holds the leave request.
 pub type IntentFile = StateFile<Intent>;
 
 impl IntentFile {
-    /// A new request.
+    /// Builds a new request with a random id. It is not written yet.
     #[must_use]
     pub fn request(&self, force: bool) -> Intent {
         let (forest_id, node_id) = self.whose();

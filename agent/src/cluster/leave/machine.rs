@@ -1,8 +1,8 @@
-//! What is next for a node that leaves, and for those that stay. Pure.
+//! Plans the next action for a leaving node and for the nodes that remain. Pure.
 //!
-//! Nothing is taken away before what takes its place is there: the witness of those who stay is in the group before
-//! a vote goes, the streams are current elsewhere before the engine ends, and only an engine that has ended is taken
-//! out of the group, by another node.
+//! Nothing is removed before its replacement is ready. The witness of the remaining nodes joins the meta group before a
+//! voter is removed. Streams are current on other nodes before the engine stops. An engine is peer-removed only after
+//! it has stopped, and by another node.
 
 use std::collections::BTreeSet;
 
@@ -11,90 +11,91 @@ use forest_core::secrets::{Leaving, Record, Stage};
 use crate::cluster::machine::{ENOUGH, staying};
 use crate::jetstream::sys::Group;
 
-/// What the decision rests on.
+/// Inputs of the leave plan.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
-    /// This node.
+    /// Id of this node.
     pub me: &'a str,
-    /// The nodes of the forest, the one that leaves among them.
+    /// The nodes of the forest, including the leaving node.
     pub nodes: &'a BTreeSet<String>,
-    /// The founding.
+    /// The cluster record.
     pub record: &'a Record,
-    /// Were record and nodes read just now?
+    /// Whether `record` and `nodes` were read from the share recently.
     pub fresh: bool,
-    /// Does this node want to leave? `Some(true)`: whatever is lost.
+    /// `Some(force)` if this node has a leave request. `Some(true)` accepts data loss.
     pub wanted: Option<bool>,
-    /// The meta group as its leader tells.
+    /// The meta group, as reported by its leader.
     pub group: Option<&'a Group>,
-    /// Has the engine here a process?
+    /// Whether the local engine is running.
     pub engine_runs: bool,
-    /// Has the node that leaves an entry still, or no tombstone yet?
+    /// Whether the leaving node still has a registry entry or has no tombstone yet.
     pub listed: bool,
-    /// Where not every server takes orders, as NimsForest's: does one here? Whoever can then takes out.
+    /// Whether this node can send system account requests, in a cluster where not every node can (NimsForest). Any node
+    /// that can then performs the peer-remove. `None` in other clusters.
     pub orders: Option<bool>,
 }
 
-/// What is next.
+/// The next action in the leave procedure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing: nobody leaves, or it is others' to act.
+    /// Do nothing, because no node is leaving or another node must act.
     Nothing,
-    /// It cannot leave without a loss.
+    /// Refuse the request, because leaving would lose data or the quorum.
     Refuse(Refusal),
-    /// It is recorded that this node leaves.
+    /// Record that this node is leaving.
     Begin,
-    /// Something else comes first.
+    /// Wait for a precondition.
     Wait(Wait),
-    /// What lies here alone is moved; then, if it leads the group, it steps down; then it is recorded that it stops.
+    /// Evacuate the streams, step down if this node is the meta leader, and then record the `stopping` stage.
     Move,
-    /// Its engine has ended: that is recorded.
+    /// Record that the engine has stopped.
     NoteStopped,
-    /// This one goes out of the group.
+    /// Peer-remove the named server from the meta group.
     RemovePeer(String),
-    /// Its tombstone is written, and its entry goes.
+    /// Write the named node's tombstone and delete its registry entry.
     Bury(String),
-    /// It has left: the record is cleared.
+    /// Clear the leave from the cluster record, because the named node has left.
     Clear(String),
 }
 
-/// What is waited for.
+/// The precondition that the leave procedure is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wait {
-    /// Registry and secrets are to be read.
+    /// The registry and the cluster record must be read again.
     Registry,
-    /// Another node joins or leaves.
+    /// The named node must finish joining or leaving.
     Turn(String),
-    /// The group has no leader for now.
+    /// The meta group must elect a leader.
     Leader,
-    /// Too few votes answer for now.
+    /// More voters must be reachable.
     Votes,
-    /// A witness of those who stay is to be in the group.
+    /// A witness on one of the remaining nodes must join the meta group.
     Witness,
-    /// The witness that this node kept is to end.
+    /// The named witness on this node must be removed.
     OwnWitness(String),
-    /// Its engine is to end.
+    /// The local engine must stop.
     Engine,
-    /// A node that stays is to take it out.
+    /// A remaining node must peer-remove this node.
     Removal,
 }
 
-/// Why a node cannot leave.
+/// The reason that a node cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// Nobody would be left.
+    /// It is the last node of the forest.
     LastNode,
-    /// Those who stay would be too few for a leader: so many of so many; these are away.
+    /// Too few reachable voters would remain for a quorum.
     Quorum {
-        /// Voters that answer.
+        /// Number of remaining voters that are reachable.
         alive: usize,
-        /// Voters there would be.
+        /// Total number of remaining voters.
         of: usize,
-        /// Who does not answer.
+        /// The remaining nodes that are unreachable or not current.
         away: Vec<String>,
     },
 }
 
-/// Says what is next.
+/// Returns the next action for this node.
 #[must_use]
 pub fn next(inputs: &Inputs<'_>) -> Next {
     match &inputs.record.leaving {
@@ -127,7 +128,7 @@ fn others(inputs: &Inputs<'_>) -> BTreeSet<String> {
     inputs.nodes.iter().filter(|node| *node != inputs.me).cloned().collect()
 }
 
-/// Why those who stay could not go on, as far as the group tells.
+/// Returns the reason why the nodes in `stay` could not continue alone, based on the meta group's state.
 #[must_use]
 pub fn refusal(inputs: &Inputs<'_>, stay: &BTreeSet<String>) -> Option<Refusal> {
     if stay.is_empty() {
@@ -137,7 +138,7 @@ pub fn refusal(inputs: &Inputs<'_>, stay: &BTreeSet<String>) -> Option<Refusal> 
         stay.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current(node)));
     let witness = usize::from(stay.len() < ENOUGH);
     let (alive, of) = (here.len() + if here.is_empty() { 0 } else { witness }, stay.len() + witness);
-    // The one that leaves is counted until it is taken out.
+    // The leaving node counts as a voter until it is peer-removed.
     let too_few = alive * 2 <= of + 1;
     too_few.then(|| Refusal::Quorum { alive, of, away: away.into_iter().cloned().collect() })
 }
@@ -150,7 +151,7 @@ fn leave(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
         Stage::Stopping if inputs.engine_runs => Next::Wait(Wait::Engine),
         Stage::Stopping => Next::NoteStopped,
         Stage::Stopped if inputs.engine_runs => Next::Wait(Wait::Engine),
-        // Who goes whatever is lost may leave nobody behind who could take it out.
+        // A forced leave may leave no node that is able to remove this one, so it writes its own tombstone.
         Stage::Stopped if inputs.fresh && inputs.listed && alone(inputs, &stay) => {
             Next::Bury(leaving.node.clone())
         }
@@ -183,13 +184,13 @@ fn moving(inputs: &Inputs<'_>, leaving: &Leaving, stay: &BTreeSet<String>) -> Ne
     Next::Move
 }
 
-/// Have those who stay the votes that they need? Too few of them need a witness that one of them keeps, in the group.
+/// Returns whether the remaining nodes have enough voters. Fewer than three need a current witness on one of them.
 fn witnessed(record: &Record, group: &Group, stay: &BTreeSet<String>) -> bool {
     let theirs = record.witness.as_ref().filter(|duty| stay.contains(&duty.node));
     stay.len() >= ENOUGH || theirs.is_some_and(|duty| group.has_current(&duty.name))
 }
 
-/// What one who stays does about the one whose engine has ended.
+/// Returns the next action for a remaining node once the leaving node's engine has stopped.
 fn take_out(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
     let Inputs { me, record, .. } = inputs;
     let stay = staying(inputs.nodes, record);
@@ -204,7 +205,7 @@ fn take_out(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
     }
     let own = record.witness.as_ref().filter(|duty| duty.node == leaving.node);
     let names = [&leaving.node].into_iter().chain(leaving.witness.iter().chain(own).map(|duty| &duty.name));
-    // A server that stands in for it under its name is no server of its.
+    // Do not remove a replacement server that another node runs under the same name.
     let stands_in = |name: &str| {
         record.witness.as_ref().is_some_and(|duty| duty.name == name && duty.node != leaving.node)
     };
@@ -216,7 +217,8 @@ fn take_out(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
     }
 }
 
-/// One node acts for all: the leader's; where none of them leads but a witness, that one's.
+/// Returns whether this node performs the removal. That is the meta leader's node, or the host of the witness if the
+/// witness leads, or otherwise the first remaining node that is current.
 fn acts(me: &str, record: &Record, group: &Group, stay: &BTreeSet<String>) -> bool {
     if stay.contains(&group.leader) {
         return group.leader == me;

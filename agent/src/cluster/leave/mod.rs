@@ -1,4 +1,4 @@
-//! A node leaves its forest for good, or is taken out of it when it is dead, and nothing is lost.
+//! Removes a node from its forest permanently and without data loss, either at its own request or after it has died.
 //!
 //! ```text
 //!   intent (state_dir) ──► machine: what is next, pure ──► step `leave` ──► record (under the lease), servers
@@ -10,8 +10,8 @@
 //!   one who stays:      `stopped` ► out of the meta group ► tombstone, entry gone ► record cleared
 //! ```
 //!
-//! Every part is found again by what is recorded and by what the servers say, so whoever was killed goes on where it
-//! was. While it leaves, a server bears no tag, and servers place nothing new on it.
+//! Progress is derived from the stored records and the servers' state, so a killed process resumes where it stopped. A
+//! leaving server has no placement tag, so no new replicas are placed on it.
 
 pub mod intent;
 pub mod machine;

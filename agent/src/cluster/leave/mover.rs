@@ -1,5 +1,5 @@
-//! Empties a node: asks for what each stream needs, until none is on the node that goes. What is moved, and how it
-//! was placed before, is noted before it is asked for.
+//! Evacuates a node by requesting the next step for each stream until none has a replica on it. A stream's original
+//! placement is persisted before the request that changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,64 +21,67 @@ use crate::settings::{EngineKind, Settings};
 
 const CONNECT: Duration = Duration::from_secs(2);
 const ORDER: Duration = Duration::from_secs(5);
-/// An act goes on so long, and is then looked at again.
+/// Maximum duration of one apply, after which the step is checked again.
 const ACT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Minimum time that a stream must be unchanged before the next request. A request that overtakes the previous one can
 /// leave the stream without a leader, or on the node that is leaving. A shorter wait has not been tested before 2.15.
 const REST: Duration = Duration::from_secs(3);
-/// The same where all servers are from here on: with 2.15.1 a second was enough in every flow of `make test-full FILTER=cluster::leave`.
+/// The version from which a shorter settle time is used, if all servers run at least that version, and that time. With
+/// 2.15.1, one second was enough in every test of `make test-full FILTER=cluster::leave`.
 const SWIFT: (Version, Duration) = (Version::new(2, 15, 0), Duration::from_secs(1));
-/// Before the same is asked once more: a leader that steps down every few seconds lets nobody catch up.
+/// Delay before the same request is repeated. Replicas cannot catch up if the leader steps down every few seconds.
 const AGAIN: Duration = Duration::from_secs(15);
-/// A stream that was refused so often, one try a pause or more apart, is not to be moved.
+/// Number of consecutive refusals after which a stream counts as unmovable.
 const TRIES: usize = 6;
-/// Who moves its streams itself may take so long; what stays is lost by force alone.
+/// Time that a forced leave allows for streams that NimsForest's node moves itself. An unforced leave keeps waiting.
 const OTHERS: Duration = Duration::from_secs(90);
 const NOT_TAKEN: &str = "no node that stays runs NimsForest";
-/// Streams that nobody leads for so long are not waited for any more.
+/// Time after which streams without a leader count as unmovable.
 const LEADERLESS: Duration = Duration::from_secs(45);
 
-/// How far it is.
+/// The progress of an evacuation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Moved {
-    /// Every stream is whole without this node.
+    /// No stream depends on this node any more.
     All,
-    /// Not yet, for this reason.
+    /// The evacuation is not finished, for the given reason.
     Waits(String),
-    /// These cannot be moved, and why.
+    /// Streams that cannot be moved, as (stream, reason) pairs.
     Lost(Vec<(String, String)>),
 }
 
-/// Who leads a stream, who else has it, and whether that is on its way. Who is current changes with every message.
+/// A stream's leader, its other replicas, and whether its replica set is changing. The `current` flags are left out
+/// because they change with every message.
 type Look = (Option<String>, BTreeSet<String>, bool);
 
-/// What is remembered from one act to the next.
+/// Evacuation state that is kept between applies.
 #[derive(Debug, Default)]
 pub struct Mover {
     refusals: BTreeMap<String, (usize, String)>,
     asked: BTreeMap<String, (Instant, Order)>,
     looks: BTreeMap<String, (Instant, Look)>,
     leaderless_since: Option<Instant>,
-    /// How long a stream is to stand before something is asked for it; `None`: not known yet.
+    /// Time for which a stream must be unchanged before the next request, or `None` if it is not determined yet.
     rest: Option<Duration>,
     link: Link,
-    /// Streams that are moved by others: NimsForest's, by the node that runs it.
+    /// Names of NimsForest's streams, which are moved by the node that runs NimsForest.
     others: &'static [&'static str],
     begun: Option<Instant>,
 }
 
 impl Mover {
-    /// One that leaves the streams of these names to others.
+    /// Creates an evacuator that waits for the streams in `others` to be moved instead of moving them itself.
     #[must_use]
     pub fn beside(others: &'static [&'static str]) -> Self {
         Self { others, ..Self::default() }
     }
 
-    /// Goes on for some seconds. `stay`: the nodes that stay.
+    /// Continues the evacuation for about 20 seconds at most and returns its progress. `stay` holds the remaining
+    /// nodes.
     ///
     /// # Errors
-    /// The servers cannot be asked, or state_dir not be written.
+    /// Fails if the servers cannot be queried or `state_dir` cannot be written.
     pub async fn run(
         &mut self,
         settings: &Settings,
@@ -109,7 +112,7 @@ impl Mover {
         if settings.engine.kind == EngineKind::NatsServer && self.has_tags(settings, seen).await? {
             return Ok(Moved::Waits("the engine is to give up its tag first".to_owned()));
         }
-        // The servers may be others than at the last act.
+        // The server versions may have changed since the last apply.
         self.rest = None;
         let api = Api::connect(settings.listen.client, CONNECT).await.map_err(|err| fault(&err))?;
         let until = Instant::now() + ACT;
@@ -134,7 +137,8 @@ impl Mover {
             if !lost.is_empty() && (!intent.force || lost.len() >= open.len() + listed.missing.len()) {
                 return Ok(Moved::Lost(lost));
             }
-            // A stream that was made just before the tag went may not have been listed yet, and one that was moved may come back.
+            // Wait before reporting success. A stream created just before the tag was removed may not be listed yet,
+            // and a moved stream may come back.
             let is_settled = open.is_empty() && listed.missing.is_empty();
             settled_since = is_settled.then(|| settled_since.unwrap_or_else(Instant::now));
             if settled_since.is_some_and(|since| since.elapsed() >= self.rest.unwrap_or(REST) / 2) {
@@ -148,7 +152,7 @@ impl Mover {
         }
     }
 
-    /// One round: the streams that are not settled.
+    /// Requests the next step for each stream that is ready for one. Returns the streams that are not fully evacuated.
     #[expect(clippy::too_many_arguments, reason = "everything that one act knows, once")]
     async fn round(
         &mut self,
@@ -203,7 +207,7 @@ impl Mover {
                 continue;
             }
             let done = self.ask(api, goes, file, intent, &stream, &due).await?;
-            // What was refused may be tried again sooner.
+            // A refused request may be retried sooner.
             let last = if done.is_ok() { due.clone() } else { Order::Wait };
             self.asked.insert(stream.name.clone(), (Instant::now(), last));
             match done {
@@ -217,7 +221,7 @@ impl Mover {
         Ok(open)
     }
 
-    /// Has it looked for a while as it does now?
+    /// Returns whether the stream's leader and replica set have been unchanged for the settle time.
     fn stands(&mut self, stream: &Stream) -> bool {
         let look = (
             stream.leader.clone(),
@@ -231,7 +235,7 @@ impl Mover {
         since.elapsed() >= self.rest.unwrap_or(REST)
     }
 
-    /// How long streams rest between two orders: as the oldest server of the group needs it.
+    /// Returns the settle time between two requests, which depends on the oldest server version in the meta group.
     async fn rest_among(
         &mut self,
         group: &Group,
@@ -250,7 +254,7 @@ impl Mover {
         Ok(SWIFT.1)
     }
 
-    /// Asks for one thing; the inner error is the server's.
+    /// Requests one step and persists its effect. The inner error is the reason why the step was refused.
     async fn ask(
         &mut self,
         api: &Api,
@@ -261,7 +265,7 @@ impl Mover {
         due: &Order,
     ) -> Result<Result<(), String>, Fault> {
         if matches!(due, Order::Pin(_) | Order::Join(_)) {
-            // A pin that is tried again elsewhere keeps what stood there first.
+            // A retry with another target node keeps the original placement that was recorded first.
             let replicas = matches!(due, Order::Join(_)).then_some(stream.replicas);
             let pin = Pin { placement: stream.placement(), last_seq: stream.last_seq, replicas };
             intent.pinned.entry(stream.name.clone()).or_insert(pin);
@@ -305,7 +309,7 @@ impl Mover {
         refused.chain(leaderless).collect()
     }
 
-    /// As [`Link::forget_others`].
+    /// Drops a connection that uses other credentials. See [`Link::forget_others`].
     pub fn forget_others(&mut self, sys: &Credentials) {
         self.link.forget_others(sys);
     }
@@ -328,11 +332,11 @@ impl Mover {
         Ok(!told.tags.is_empty())
     }
 
-    /// Lets another server lead the meta group, where this node's leads it still: what was seen may be old, and the next
-    /// leader is not to give up as well.
+    /// Makes this node's server step down if it is still the meta leader. The leader is queried again first, because
+    /// the observed state may be stale and a new leader must not step down too.
     ///
     /// # Errors
-    /// No answer, or a refusal.
+    /// Fails if a request times out or is refused.
     pub async fn step_down(&mut self, settings: &Settings, seen: &Seen) -> Result<(), Fault> {
         let group = self.group(settings, seen).await?;
         if group.leader != settings.node.as_str() {
@@ -342,7 +346,7 @@ impl Mover {
         sys::step_down(&api, ORDER).await.map_err(|err| fault(&err))
     }
 
-    /// The names of all streams, as far as they can be had.
+    /// Returns the names of all streams, or an empty list if the server cannot be queried.
     pub async fn names(settings: &Settings) -> Vec<String> {
         let Ok(api) = Api::connect(settings.listen.client, CONNECT).await else { return Vec::new() };
         api.names().await.unwrap_or_default()

@@ -1,6 +1,8 @@
-//! A small model of a whole forest: agents that follow the plan, servers that make a group where they can, and a
-//! world that kills them and takes the share away. As cruel as the oldest server: servers on empty stores that meet
-//! make a group of their own at once, even beside a leader, if they are more than half of what one of them expects.
+//! Model of a whole forest: agents follow the membership plan, servers form a meta group when they can, and injected
+//! faults kill them or disconnect the share.
+//!
+//! The servers behave like the oldest supported version. Empty servers that meet immediately form their own meta group,
+//! even if a leader exists, provided that they are more than half of the voters that one of them expects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +14,15 @@ use proptest::prelude::*;
 use super::*;
 use crate::jetstream::sys::Member;
 
-/// One server: its store, and whether it runs. `group`: which group its store belongs to.
+/// One server and its store. `group` numbers the meta group that the store belongs to.
 #[derive(Debug, Clone, Copy, Default)]
 struct Server {
     begun: bool,
     group: Option<u32>,
     runs: bool,
-    /// Taken out while it ran: it comes back only once it is started again.
+    /// Whether the server was peer-removed while running. It rejoins only after a restart.
     out: bool,
-    /// How many voters it expected at its first start.
+    /// Number of voters that the server expected at its first start.
     expects: usize,
 }
 
@@ -43,7 +45,7 @@ struct Forest {
     leader: Option<String>,
     groups: u32,
     founders: BTreeSet<String>,
-    /// The laptop has said that three or more come, whether they do or not.
+    /// Whether the CLI has announced three or more nodes, regardless of how many arrive.
     together: bool,
     overdue: bool,
 }
@@ -56,7 +58,7 @@ enum Fault {
     Host(usize),
     ShareAway(bool),
     Rebuild(usize),
-    /// The founder has waited long enough.
+    /// The founder's wait for a bootstrap peer times out.
     Overdue,
 }
 
@@ -85,7 +87,7 @@ impl Forest {
         servers
     }
 
-    /// The servers do what servers do: elect, take in, or, left alone with each other, begin.
+    /// Simulates the servers: they elect a leader, admit new members, or form a new meta group if enough are empty.
     fn settle(&mut self) {
         let voters = self.voters.clone();
         let leader = self.leader.take();
@@ -112,7 +114,7 @@ impl Forest {
             }
         } else if !voters.is_empty() && up.len() * 2 > voters.len() {
             empty.into_iter().for_each(|(_, server)| server.group = Some(1));
-            // One that was taken out and is started again comes back.
+            // A peer-removed server rejoins when it is restarted.
             let back = servers.iter().filter(|(_, server)| server.group == Some(1) && !server.out);
             let back: Vec<_> = back.map(|(name, _)| name.clone()).collect();
             self.leader = leader.filter(|name| up.contains(name)).or_else(|| up.last().cloned());
@@ -120,7 +122,7 @@ impl Forest {
         }
     }
 
-    /// One pass of one agent.
+    /// Runs one reconcile pass of one agent.
     fn pass(&mut self, id: &str) {
         let mut node = self.nodes[id].clone();
         if !node.agent {
@@ -294,7 +296,7 @@ impl Forest {
                 node.engine.runs = false;
                 node.witnesses.values_mut().for_each(|server| server.runs = false);
             }
-            // Only where the others can bear it: data that is gone for good is a person's affair.
+            // Wipe a node only if the quorum survives. Permanent data loss needs the operator.
             Fault::Rebuild(n) => {
                 let (id, voters) = (id(n), self.voters.clone());
                 let servers = self.servers();
@@ -326,10 +328,10 @@ fn faults() -> impl Strategy<Value = Fault> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(800))]
 
-    /// Whatever happens on the way: one founder, one group; and once all is left in peace, every node is in it,
-    /// with a witness exactly where fewer than three are there.
+    /// Under any faults there is at most one founder and one meta group. Once the faults stop, every node is a member,
+    /// and there is a witness exactly when there are fewer than three nodes.
     #[test]
-    fn a_forest_converges_to_one_group(
+    fn forest_converges_to_one_meta_group_under_faults(
         count in 1usize..6,
         together in any::<bool>(),
         turns in proptest::collection::vec((any::<u8>(), proptest::option::weighted(0.3, faults())), 0..80),

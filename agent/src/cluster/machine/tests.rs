@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::jetstream::sys::Member;
 
-/// The record of a forest founded by `n1`, with its witness at `keeper`.
+/// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `keeper`.
 pub(super) fn record(keeper: Option<&str>) -> Record {
     let node = |id: &str| id.parse().unwrap();
     let founded = Secrets::empty().found(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
@@ -57,7 +57,7 @@ impl World {
         })
     }
 
-    /// A node that has just founded its forest.
+    /// Returns the state of a node that has just bootstrapped its forest.
     fn founder() -> Self {
         Self {
             nodes: names(1),
@@ -74,12 +74,12 @@ impl World {
         }
     }
 
-    /// It is this node's turn to join.
+    /// Gives the join slot to `node`.
     fn turn(&mut self, node: &str) {
         self.record.as_mut().unwrap().joining = vec![alone(node)];
     }
 
-    /// A founder whose group of `real` nodes and the witness is well.
+    /// Returns the state of a founder whose meta group of `real` nodes and a witness is healthy.
     fn grown(real: usize) -> Self {
         Self {
             nodes: names(real),
@@ -94,7 +94,7 @@ impl World {
     }
 }
 
-/// The turn of a node that is to be alone.
+/// Returns an exclusive join slot for `node`.
 fn alone(node: &str) -> Turn {
     Turn { node: node.to_owned(), expects: None }
 }
@@ -114,7 +114,7 @@ fn group(real: usize, more: &[&str]) -> Group {
 }
 
 #[test]
-fn a_founder_starts_both_and_keeps_them() {
+fn founder_starts_engine_and_witness_and_becomes_a_member() {
     let plan = World::founder().decide();
     assert_eq!(plan.engine, EnginePlan::Run);
     assert!(matches!(plan.witness, WitnessPlan::Run(duty) if duty.name == "w-n1-1"));
@@ -123,7 +123,7 @@ fn a_founder_starts_both_and_keeps_them() {
 }
 
 #[test]
-fn the_servers_that_make_the_group_list_nobody_else_until_it_is_made() {
+fn bootstrapping_servers_list_no_other_nodes_until_a_leader_is_elected() {
     let mut world = World { nodes: names(3), ..World::founder() };
     assert!(world.decide().alone);
     (world.engine_runs, world.store) = (true, Store::Begun);
@@ -133,13 +133,13 @@ fn the_servers_that_make_the_group_list_nobody_else_until_it_is_made() {
     assert_eq!(plan.phase, Some(Phase::Member));
     world.marker = marker("f1", Phase::Member);
     assert!(!world.decide().alone);
-    // A joiner finds its way by all of them.
+    // A joining node lists all peers.
     world.marker = marker("f1", Phase::Joining);
     assert!(!world.decide().alone);
 }
 
 #[test]
-fn a_founder_rebuilt_empty_waits_and_then_joins() {
+fn founder_with_a_wiped_store_waits_for_a_leader_and_then_joins() {
     let rebuilt = World { marker: None, ..World::founder() };
     assert_eq!(rebuilt.decide().engine, EnginePlan::Wait(Wait::FounderLost));
     let mut joiner = rebuilt.clone();
@@ -161,7 +161,7 @@ fn a_founder_rebuilt_empty_waits_and_then_joins() {
 }
 
 #[test]
-fn several_join_at_once_and_expect_more_than_they_are() {
+fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
     let mut joins = World { marker: None, member_reports_leader: true, nodes: names(3), ..World::founder() };
     let turn = Turn { node: "n2".to_owned(), expects: expected(2, true) };
     joins.record.as_mut().unwrap().joining = vec![turn];
@@ -174,13 +174,13 @@ fn several_join_at_once_and_expect_more_than_they_are() {
 }
 
 #[test]
-fn one_who_never_arrived_is_gated_again() {
+fn node_that_never_finished_joining_waits_for_a_leader_again() {
     let halfway = World { marker: marker("f1", Phase::Joining), store: Store::Begun, ..World::founder() };
     assert!(matches!(halfway.decide().engine, EnginePlan::Wait(Wait::FounderLost)));
 }
 
 #[test]
-fn one_who_has_not_arrived_yields_to_the_next() {
+fn joining_engine_stops_when_another_node_holds_the_join_slot() {
     let marker = marker("f1", Phase::Joining);
     let mut joins = World { marker, store: Store::Begun, engine_runs: true, ..World::founder() };
     joins.turn("n1");
@@ -194,7 +194,7 @@ fn one_who_has_not_arrived_yields_to_the_next() {
 }
 
 #[test]
-fn another_store_is_left_alone() {
+fn engine_does_not_start_on_a_standalone_or_previous_forest_store() {
     let standalone = World { store: Store::Standalone, member_reports_leader: true, ..World::founder() };
     assert_eq!(standalone.decide().engine, EnginePlan::Wait(Wait::Standalone));
     assert_eq!(standalone.decide().witness, WitnessPlan::Wait(Wait::Standalone));
@@ -220,14 +220,14 @@ fn the_witness_retires_step_by_step() {
     assert_eq!(done.decide().witness, WitnessPlan::Absent);
 }
 
-/// The record of a forest whose witness may be taken out.
+/// Returns the cluster record of a forest whose witness is marked as retiring.
 fn retiring() -> Record {
     let founded = Secrets::empty().found(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
     founded.retire_witness("w-n1-1").unwrap().record().unwrap().clone()
 }
 
 #[test]
-fn a_witness_that_went_out_while_a_node_began_to_leave_makes_way_for_another() {
+fn witness_removed_while_a_node_starts_leaving_is_replaced() {
     let leaving =
         Leaving { node: "n2".to_owned(), since: String::new(), stage: Stage::Moving, witness: None };
     let record = Record { leaving: Some(leaving), ..retiring() };
@@ -240,21 +240,21 @@ fn a_witness_that_went_out_while_a_node_began_to_leave_makes_way_for_another() {
     assert_eq!(ended.decide().witness, WitnessPlan::Discharge(duty.clone()));
     let discharged = Record { witness: None, ..ended.record.clone().unwrap() };
     assert_eq!(World { record: Some(discharged), ..ended.clone() }.decide().witness, WitnessPlan::Take);
-    // One that is only coming is not in the group yet either.
+    // A new witness is also missing from the meta group, but it must be started.
     let fresh = Record { witness: Some(Duty { retiring: false, ..duty }), ..ended.record.clone().unwrap() };
     assert!(matches!(World { record: Some(fresh), ..ended }.decide().witness, WitnessPlan::Run(_)));
 }
 
 #[test]
-fn a_forest_that_falls_below_three_gets_a_witness_again() {
+fn forest_below_three_nodes_gets_a_witness_again() {
     let fallen = World { nodes: names(2), record: Some(record(None)), ..World::grown(3) };
     assert_eq!(fallen.decide().witness, WitnessPlan::Take);
     assert_eq!(World { fresh: false, ..fallen }.decide().witness, WitnessPlan::Leave);
 }
 
 #[test]
-fn a_witness_that_may_have_been_discharged_meanwhile_is_not_missed() {
-    // The record as it was kept before the discharge, the store gone since, and the share away.
+fn missing_witness_on_a_stale_record_is_an_error_only_without_a_leader() {
+    // The cached record predates the witness's removal, its store is deleted, and the share is unreachable.
     let world = World { fresh: false, witness: WitnessState::default(), ..World::grown(3) };
     assert_eq!(world.decide().witness, WitnessPlan::Leave);
     let leaderless = World { own_reports_leader: false, group: None, ..world };
@@ -262,7 +262,7 @@ fn a_witness_that_may_have_been_discharged_meanwhile_is_not_missed() {
 }
 
 #[test]
-fn a_witness_of_before_that_is_still_counted_is_taken_out_by_the_leaders_node() {
+fn orphaned_witness_voter_is_peer_removed_by_the_leaders_node() {
     let mut left = group(3, &["w-n2-1"]);
     left.members[3].current = false;
     let world = World { record: Some(record(None)), group: Some(left.clone()), ..World::grown(3) };
@@ -272,7 +272,7 @@ fn a_witness_of_before_that_is_still_counted_is_taken_out_by_the_leaders_node() 
 }
 
 #[test]
-fn lost_secrets_are_never_made_anew_beside_others() {
+fn lost_cluster_record_is_not_regenerated_while_other_nodes_exist() {
     assert_eq!(secrets_due(false, false, true), SecretsDue::Refuse);
     assert_eq!(secrets_due(false, true, true), SecretsDue::PutBack);
     assert_eq!(secrets_due(false, false, false), SecretsDue::Found);
@@ -326,7 +326,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn an_empty_store_starts_only_for_the_marked_founder_or_beside_a_leader(mut world in worlds()) {
+    fn engine_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut world in worlds()) {
         world.engine_runs = false;
         world.store = Store::Empty;
         let plan = world.decide();
@@ -337,7 +337,7 @@ proptest! {
         if plan.engine == EnginePlan::Run && world.marker != marker("f1", Phase::Founding) {
             prop_assert_eq!(&world.record.as_ref().unwrap().joining, &[alone("n1")]);
         }
-        // Whoever joins has said so before.
+        // A joining node writes its join marker before it starts.
         if plan.engine == EnginePlan::Run && world.marker != marker("f1", Phase::Founding) {
             prop_assert!(plan.phase == Some(Phase::Joining) || world.marker == marker("f1", Phase::Joining));
         }
@@ -352,7 +352,7 @@ proptest! {
     }
 
     #[test]
-    fn the_witness_goes_only_from_three_current_nodes_by_its_keeper_and_never_as_leader(world in worlds()) {
+    fn witness_is_removed_only_by_its_host_with_three_current_nodes_and_never_as_leader(world in worlds()) {
         use WitnessPlan::{Discharge, Remove, Retire, StepDown, Stop};
         let plan = world.decide().witness;
         if let Retire(duty) | StepDown(duty) | Remove(duty) | Stop(duty) | Discharge(duty) = &plan {
@@ -372,7 +372,7 @@ proptest! {
     }
 
     #[test]
-    fn a_running_engine_of_the_forest_is_never_stopped(mut world in worlds()) {
+    fn running_engine_waits_only_for_a_standalone_or_previous_forest_store(mut world in worlds()) {
         world.engine_runs = true;
         if let EnginePlan::Wait(wait) = world.decide().engine {
             prop_assert!(matches!(wait, Wait::Standalone | Wait::OtherFounding), "{wait:?}");
@@ -380,21 +380,21 @@ proptest! {
     }
 
     #[test]
-    fn nothing_of_the_witness_is_undone_on_an_old_record(mut world in worlds()) {
+    fn witness_is_never_removed_based_on_a_stale_record(mut world in worlds()) {
         world.fresh = false;
         let plan = world.decide().witness;
         prop_assert!(matches!(plan, WitnessPlan::Leave | WitnessPlan::Run(_) | WitnessPlan::Wait(_)), "{plan:?}");
     }
 
     #[test]
-    fn no_leader_is_missed_where_one_is_reported(world in worlds()) {
+    fn witness_is_not_reported_lost_while_a_leader_exists(world in worlds()) {
         if let WitnessPlan::Wait(Wait::WitnessLost(_)) = world.decide().witness {
             prop_assert!(!world.own_reports_leader && !world.member_reports_leader);
         }
     }
 
     #[test]
-    fn an_empty_witness_starts_only_for_the_marked_founder_or_beside_a_leader(mut world in worlds()) {
+    fn witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut world in worlds()) {
         world.witness = WitnessState::default();
         if let WitnessPlan::Run(_) = world.decide().witness {
             let founding = world.marker == marker("f1", Phase::Founding);

@@ -1,41 +1,42 @@
-//! Is the store that was found the node's own? Pure.
+//! Decides whether the store on disk belongs to this node. Pure.
 
 use super::{Mark, Twin};
 use crate::engine::store::Store;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found<'a> {
-    /// What the node remembers.
+    /// The node's record of its store, from `store.json`.
     pub(super) twin: Option<&'a Twin>,
-    /// What the store says.
+    /// The marker inside the store.
     pub(super) mark: Option<&'a Mark>,
     pub(super) store: Store,
-    /// This forest and this node.
+    /// The forest id and node id of this node.
     pub(super) me: (&'a str, &'a str),
     /// Whether `cluster.json` records the node as a member of the meta group.
     pub(super) was_member: bool,
-    /// Does the group in the store count this node?
+    /// Whether the store's meta group lists this node.
     pub(super) counted: bool,
-    /// Does engine.data_dir lie on a file system of its own now?
+    /// Whether `engine.data_dir` is currently on a file system other than the root file system.
     pub(super) apart: bool,
 }
 
-/// Why a store is not the node's own.
+/// The reason that a store is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wrong {
-    /// There is none, and there was one.
+    /// The node had a store, but it is missing.
     Gone,
-    /// Its place is there, and nothing in it.
+    /// The marker is there, but the JetStream data is gone.
     Emptied,
-    /// It is another node's.
+    /// The store belongs to another node.
     Of { node: String, forest: String },
-    /// It is a copy that was left behind.
+    /// The store is an outdated copy of this node's store.
     Older,
-    /// It is not the one that the node had.
+    /// The store is not the one that this node had.
     Stranger,
 }
 
-/// `Ok`: it is, or may become so; `false`: something of mark and twin is missing.
+/// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the marker or `store.json`
+/// still has to be written.
 pub(super) fn judge(found: &Found<'_>) -> Result<bool, Wrong> {
     let had = found.twin.filter(|twin| twin.starts > 0);
     let foreign = found.mark.filter(|mark| (mark.forest_id.as_str(), mark.node_id.as_str()) != found.me);
@@ -43,7 +44,7 @@ pub(super) fn judge(found: &Found<'_>) -> Result<bool, Wrong> {
     let same = had.zip(mine).is_some_and(|(twin, mark)| twin.id == mark.id);
     if found.store == Store::Empty {
         return match had {
-            // A member's is never empty; that of a lone NimsForest may be.
+            // A member's store is never empty, but that of a standalone NimsForest may be.
             _ if found.was_member && (same || (had.is_none() && mine.is_some())) => Err(Wrong::Emptied),
             None if found.was_member => Err(Wrong::Gone),
             Some(_) if !same => Err(Wrong::Gone),

@@ -13,41 +13,41 @@ fn twin(id: &str, starts: u64, apart: bool) -> Twin {
     Twin { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, accepted: None }
 }
 
-/// A store on a volume, as a member's is.
+/// Returns the inputs for a meta group member whose store is on a separate volume.
 fn found<'a>(twin: Option<&'a Twin>, mark: Option<&'a Mark>, store: Store) -> Found<'a> {
     Found { twin, mark, store, me: ME, was_member: true, counted: true, apart: true }
 }
 
 #[test]
-fn each_case_has_its_word() {
+fn store_identity_is_classified_for_each_volume_scenario() {
     let (mine, of_n2) = (mark("a", "n1", 7), mark("b", "n2", 7));
     let (old, before) = (mark("a", "n1", 3), mark("z", "n1", 9));
     let (known, accepted) = (twin("a", 7, true), twin("c", 0, false));
     let is = |found: Found<'_>, due: Result<bool, Wrong>| assert_eq!(judge(&found), due, "{found:?}");
     let full = Store::Clustered;
     is(found(Some(&known), Some(&mine), full), Ok(true));
-    // The volume is away; what is below its mountpoint is empty, or an old copy, or what was begun there by mistake.
+    // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
     let below = |found: Found<'static>| Found { apart: false, ..found };
     let leak = |twin: &Twin| -> &'static Twin { Box::leak(Box::new(twin.clone())) };
     let kept = leak(&known);
     is(below(found(Some(kept), None, Store::Empty)), Err(Wrong::Gone));
     is(below(found(Some(kept), None, full)), Err(Wrong::Stranger));
     is(Found { apart: false, ..found(Some(&known), Some(&old), full) }, Err(Wrong::Older));
-    // A snapshot of the volume that was put back, and one of the machine without its volume.
+    // A restored snapshot of the volume, and a restored snapshot of the machine without its volume.
     is(found(Some(&known), Some(&old), full), Ok(true));
     is(found(Some(&twin("a", 2, true)), Some(&mine), full), Ok(true));
-    // Moved to another file system on purpose, all of it.
+    // The whole store was deliberately moved to another file system.
     is(Found { apart: false, ..found(Some(&known), Some(&mine), full) }, Ok(true));
     is(found(Some(&known), Some(&of_n2), full), Err(Wrong::Of { node: "n2".into(), forest: "grove".into() }));
     is(found(Some(&known), Some(&before), full), Err(Wrong::Stranger));
     is(found(Some(&known), Some(&mine), Store::Empty), Err(Wrong::Emptied));
-    // A machine that was built anew around its volume.
+    // The machine was rebuilt and kept its volume.
     is(Found { was_member: false, ..found(None, Some(&mine), full) }, Ok(false));
     // Both identity files are lost: the store is accepted only if its meta group lists this node.
     is(found(None, None, full), Ok(false));
     is(Found { counted: false, ..found(None, None, full) }, Err(Wrong::Stranger));
     is(found(None, None, Store::Empty), Err(Wrong::Gone));
-    // New, or accepted as lost.
+    // A new node, or one whose store loss was accepted.
     for twin in [None, Some(&accepted)] {
         is(Found { was_member: false, ..found(twin, None, Store::Empty) }, Ok(false));
         is(Found { was_member: false, ..found(twin, Some(&of_n2), Store::Empty) }, Ok(false));
@@ -55,9 +55,9 @@ fn each_case_has_its_word() {
 }
 
 proptest! {
-    /// Whatever else is found: no server is started on another node's store, nor on an empty place where one was.
+    /// No server is started on another node's store, or on an empty directory where a store used to be.
     #[test]
-    fn nothing_begins_in_the_wrong_place(
+    fn foreign_or_missing_store_is_always_rejected(
         id in "[ab]", node in "n[12]", starts in 0..4_u64, had in 1..4_u64, marked: bool, empty: bool,
         was_member: bool, counted: bool, apart: bool, lay_apart: bool,
     ) {
@@ -83,7 +83,7 @@ fn settings(dir: &Path, node: &str) -> Settings {
 }
 
 #[test]
-fn a_store_is_known_again_missed_and_given_up() {
+fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
     let dir = tempfile::tempdir().unwrap();
     let own = OwnStore::new(&settings(dir.path(), "n1"));
     let (data, away) = (dir.path().join("data"), dir.path().join("away"));
@@ -109,7 +109,7 @@ fn a_store_is_known_again_missed_and_given_up() {
     assert!(own.accepted().is_some());
     own.settle().unwrap();
     assert_eq!((own.accepted(), own.check()), (None, Ok(true)));
-    // The old one is another by now, until a person says otherwise.
+    // The old store now counts as foreign until the operator deletes `store.json`.
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&away, &data).unwrap();
     let fault = own.check().unwrap_err();
@@ -120,11 +120,11 @@ fn a_store_is_known_again_missed_and_given_up() {
 }
 
 #[test]
-fn who_is_in_the_group_is_read_from_its_log() {
+fn meta_group_membership_is_read_from_the_peers_file() {
     let dir = tempfile::tempdir().unwrap();
     let peers = dir.path().join("data").join(PEERS);
     fs::create_dir_all(peers.parent().unwrap()).unwrap();
-    // As 2.15 writes it: two numbers, the ids of n3, n2 and n1, and two bytes more.
+    // The format of 2.15: two counts, the peer ids of n3, n2 and n1, and two more bytes.
     let text = [&[3, 0, 0, 0, 3, 0, 0, 0][..], b"BXScrY9i44jzkV9DfjFyEjc1", &[0, 0]].concat();
     fs::write(peers, text).unwrap();
     for (node, counted) in [("n1", true), ("n3", true), ("n4", false)] {

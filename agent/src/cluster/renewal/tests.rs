@@ -1,13 +1,13 @@
-//! A forest whose disks were all full and have room again at the same moment.
+//! Model of a forest whose disks were all full and become free at the same moment.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::jetstream::sys::Member;
 
-/// How long a replaced engine is away, in steps of the model.
+/// Downtime of a restarting engine, in model steps.
 const AWAY: u64 = 3;
-/// Seconds of a step.
+/// Length of a model step in seconds.
 const STEP: u64 = 5;
 
 fn alone(node: &str) -> Turn {
@@ -16,14 +16,14 @@ fn alone(node: &str) -> Turn {
 
 struct Forest {
     nodes: BTreeSet<String>,
-    /// What each still has to do, and until when it is away.
+    /// Nodes that still have to restart. `away` holds those that are down, each with the step at which it returns.
     due: BTreeSet<String>,
     away: Vec<(String, u64)>,
     turn: Option<String>,
-    /// JetStream goes on beside the streams that are dead.
+    /// Whether JetStream still works apart from the failed streams.
     serves: bool,
     fresh: bool,
-    /// The leader does not hear them.
+    /// Whether the nodes' JetStream API requests fail to reach the leader.
     deaf: bool,
 }
 
@@ -39,7 +39,7 @@ impl Forest {
         Group { leader: "n1".to_owned(), members: self.nodes.iter().map(member).collect() }
     }
 
-    /// One node looks, and acts.
+    /// Runs one check and apply on one node.
     fn look(&mut self, me: &str, step: u64) {
         if !self.due.contains(me) {
             return;
@@ -61,7 +61,7 @@ impl Forest {
         });
         match next {
             Next::Wait(_) => return,
-            // Another was quicker.
+            // Another node acquired the slot first.
             Next::Take(before) if before != self.turn.iter().cloned().collect::<Vec<_>>() => return,
             Next::Take(_) => self.turn = Some(me.to_owned()),
             Next::Go => {}
@@ -80,10 +80,10 @@ impl Forest {
 }
 
 proptest! {
-    /// However they come to look, with and without the share, with and without a leader: never two are away at once,
-    /// and in the end all are new.
+    /// In any order of checks, with or without the share or a leader, at most one node is down at a time and all nodes
+    /// eventually restart.
     #[test]
-    fn never_two_at_once_and_all_in_the_end(
+    fn all_nodes_restart_and_never_two_at_once(
         count in 1usize..6,
         serves in any::<bool>(),
         fresh in any::<bool>(),
@@ -108,7 +108,7 @@ proptest! {
 }
 
 #[test]
-fn a_quorum_is_not_broken_while_others_are_missing_and_not_waited_for_for_ever() {
+fn restart_waits_for_missing_members_until_the_timeout() {
     let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
     let member = |name: &str| Member { name: name.to_owned(), current: name != "n3" };
     let group = Group { leader: "n2".to_owned(), members: ["n1", "n2", "n3"].map(member).to_vec() };
@@ -127,20 +127,20 @@ fn a_quorum_is_not_broken_while_others_are_missing_and_not_waited_for_for_ever()
     };
     assert!(matches!(next(&inputs), Next::Wait(_)));
     assert_eq!(next(&Inputs { waited: LONGEST, ..inputs }), Next::Take(Vec::new()));
-    // One that does not count in the group breaks nothing.
+    // A node that is not current cannot break the quorum.
     assert_eq!(next(&Inputs { me: "n3", ..inputs }), Next::Take(Vec::new()));
     assert_eq!(next(&Inputs { follows: false, group: None, ..inputs }), Next::Take(Vec::new()));
-    // Nobody tells who counts: that is waited for, but by one that the leader does not hear, while all others are there.
+    // If membership is unknown, a node waits, unless its JetStream API is unreachable and all its routes are up.
     assert!(matches!(next(&Inputs { group: None, ..inputs }), Next::Wait(_)));
     let unheard = Inputs { group: None, deaf: true, ..inputs };
     assert_eq!(next(&unheard), Next::Take(Vec::new()));
     assert!(matches!(next(&Inputs { routed: false, ..unheard }), Next::Wait(_)));
-    // Without the registry it has its time, if nobody is known to be away.
+    // Without the registry the node uses its time slot, unless another node is known to hold a join slot.
     let due = |clock, turns| next(&Inputs { fresh: false, clock, turns, ..unheard });
     assert_eq!([0, 9, 90].map(|clock| due(clock, &[])), [Next::Go, Next::Go, Next::Go]);
     assert!([10, 30, 60].map(|clock| due(clock, &[])).iter().all(|next| matches!(next, Next::Wait(_))));
     assert!(matches!(due(0, &[alone("n2")]), Next::Wait(_)));
-    // A turn is taken over from one that is gone, or has had it for too long.
+    // A join slot is revoked if its holder was removed or has held it for too long.
     let held = Inputs { me: "n3", turns: &[alone("n2")], ..inputs };
     assert!(matches!(next(&held), Next::Wait(_)));
     let stale = ["n2".to_owned()].into();

@@ -1,4 +1,5 @@
-//! How far a take-over is: a file in state_dir, written before each deed that it speaks of.
+//! The store import journal: a file in `state_dir` that records progress. It is written before each action that it
+//! describes.
 
 use std::path::{Path, PathBuf};
 
@@ -12,17 +13,17 @@ use crate::fault::Fault;
 use crate::settings::Settings;
 use crate::state::{File, Kept, StateFile};
 
-/// Where the snapshots lie, in `engine.data_dir`: on the disk that has room for the store.
+/// Name of the snapshot directory. It is in `engine.data_dir`, because that disk is sized for the store.
 pub const SNAPSHOTS: &str = "take-over";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Snapshots are being made of the store, which is where it was.
+    /// Snapshots are being taken. The store is still in its original place.
     Reading,
-    /// They are whole; the store is being moved to `aside`.
+    /// The snapshots are complete, and the store is being moved to `aside`.
     Moving,
-    /// It is there; streams are being restored.
+    /// The store has been moved, and streams are being restored.
     Restoring,
     Done,
 }
@@ -30,16 +31,16 @@ pub enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
-    /// Nothing of it was asked of the forest.
+    /// No restore has been requested yet.
     Waiting,
-    /// It was asked to restore it.
+    /// A restore has been requested.
     Begun,
     Restored,
-    /// It had it, with consumers that were not where they were: it is taken away, to be restored once more.
+    /// The stream was restored with wrong consumer positions. It is being deleted so that it can be restored again.
     Undoing,
 }
 
-/// A durable consumer as it stood in the old store.
+/// The position of a durable consumer in the old store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub name: String,
@@ -49,23 +50,24 @@ pub struct Position {
     pub delivered: u64,
 }
 
-/// What is in a stream, as its state tells.
+/// The range of messages in a stream, from the stream's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extent {
     pub messages: u64,
     pub bytes: u64,
     pub first_seq: u64,
-    /// When it was stored.
+    /// Timestamp of the first message.
     pub first_ts: String,
-    /// The last one's sequence number, also where that is gone by now.
+    /// Sequence number of the last message, even if that message has been deleted.
     pub last_seq: u64,
-    /// When it was stored.
+    /// Timestamp of the last message.
     pub last_ts: String,
 }
 
 impl Extent {
-    /// Is this the beginning of `whole`, and nothing else? Whatever somebody wrote since is younger than all of that.
+    /// Returns whether this is a strict prefix of `whole`. A message published since then would be newer than all of
+    /// `whole`.
     pub fn begins(&self, whole: &Self) -> bool {
         let last = |extent: &Self| extent.last_ts.parse::<Timestamp>().ok();
         let is_old = last(self).zip(last(whole)).is_some_and(|(own, whole)| own <= whole);
@@ -74,8 +76,8 @@ impl Extent {
             && is_old
     }
 
-    /// Is this what `before` has come to be, with or without what was written and consumed since? Times tell it from a
-    /// stream of the same name that somebody else began.
+    /// Returns whether this is the same stream as `before`, allowing for messages published or consumed since.
+    /// Timestamps distinguish it from a stream with the same name that another client created.
     pub fn continues(&self, before: &Self) -> bool {
         if self.last_seq == before.last_seq {
             return self.messages == 0 || self.last_ts == before.last_ts;
@@ -87,54 +89,57 @@ impl Extent {
     }
 }
 
-/// A stream that is carried over.
+/// A stream that is being imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Carried {
     pub name: String,
-    /// Its snapshot's file, in the directory of snapshots.
+    /// Name of the snapshot file in the snapshot directory.
     pub snapshot: String,
-    /// Its configuration, as the old server told.
+    /// The stream configuration reported by the old server.
     pub config: Value,
-    /// Its state, as the old server told.
+    /// The stream state reported by the old server.
     pub state: Value,
     pub extent: Extent,
-    /// Its durable consumers.
+    /// Positions of the stream's durable consumers.
     pub consumers: Vec<Position>,
     pub progress: Progress,
 }
 
 impl Carried {
-    /// Was its restore never seen to end, and could nothing tell by now? nats-server 2.15 keeps all messages of one that lacks only
-    /// its last word, and never serves them. Of a stream with consumers those tell; a sealed one cannot be taken away safely.
+    /// Returns whether the restore was never seen to finish and cannot be verified now.
+    ///
+    /// If a restore lacks only its final message, nats-server 2.15 keeps all the stream's messages but never serves
+    /// them. A stream with consumers can be verified through them. A sealed stream is excluded because it cannot be
+    /// deleted safely.
     pub fn is_unconfirmed(&self) -> bool {
         self.progress == Progress::Begun && self.consumers.is_empty() && self.config["sealed"] != true
     }
 }
 
-/// The file's content.
+/// The state of a store import, as stored in the journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
     pub forest_id: String,
     pub node_id: String,
-    /// Since when the streams are away.
+    /// Time at which the streams became unavailable.
     pub begun: Timestamp,
-    /// Until when they were.
+    /// Time at which the streams became available again.
     pub ended: Option<Timestamp>,
     pub stage: Stage,
-    /// Where the store is moved to.
+    /// The path that the old store is moved to.
     pub aside: PathBuf,
     pub streams: Vec<Carried>,
-    /// What is not, as a person wants it; it stays in the store that was moved aside.
+    /// Streams that the operator chose not to import. They remain in the old store.
     pub left_behind: Vec<String>,
 }
 
 impl Journal {
-    /// For how long the streams were away, in seconds; `None`: they are still.
+    /// Returns the downtime of the streams in seconds, or `None` if it has not ended.
     pub fn outage(&self) -> Option<f64> {
         Some(self.ended?.duration_since(self.begun).as_secs_f64())
     }
 
-    /// What was restored before is looked at once more: a power cut may have taken what a server had not written out.
+    /// Marks restored streams for verification, because a power cut may have lost data that the server had not flushed.
     pub fn doubt(&mut self) {
         if self.stage == Stage::Restoring {
             let restored = |stream: &&mut Carried| stream.progress == Progress::Restored;
@@ -142,7 +147,7 @@ impl Journal {
         }
     }
 
-    /// In words, for /health; `None`: there is nothing to say any more.
+    /// Returns a progress description for `/health`, or `None` if the import is done.
     pub fn unfinished(&self) -> Option<String> {
         let restored = self.streams.iter().filter(|stream| stream.progress == Progress::Restored).count();
         let what = match self.stage {
@@ -166,7 +171,7 @@ impl Kept for Journal {
     }
 }
 
-/// The file, and where the snapshots are that it speaks of.
+/// The journal file and the location of the snapshots that it refers to.
 #[derive(Debug, Clone)]
 pub struct JournalFile {
     file: StateFile<Journal>,
@@ -182,7 +187,7 @@ impl JournalFile {
         self.file.path()
     }
 
-    /// A new one, which begins now.
+    /// Builds a journal for an import that starts now. It is not written yet.
     pub fn begin(&self, left_behind: Vec<String>) -> Journal {
         let (forest_id, node_id) = self.file.whose();
         Journal {
@@ -197,13 +202,13 @@ impl JournalFile {
         }
     }
 
-    /// What it says; `None`: there is none, it is of another node, which had this state_dir before, or it is damaged and no
-    /// take-over is under way.
+    /// Reads the journal. Returns `None` if it is missing, belongs to a node that previously used this `state_dir`, or
+    /// is damaged while no import is in progress.
     ///
     /// # Errors
-    /// `state_dir` where there is one and nobody can tell what it says.
+    /// Fails with `state_dir` if the file cannot be read, or is damaged during an import.
     pub fn read(&self) -> Result<Option<Journal>, Fault> {
-        // Snapshots are there from before anything is changed until all is done.
+        // The snapshot directory exists from before the first change until the import is done.
         if self.file.is_damaged() && self.data_dir.join(SNAPSHOTS).exists() {
             let (path, dir) = (self.path().display(), self.data_dir.display());
             let message = format!("{path} is damaged, and a take-over is under way");
@@ -215,7 +220,7 @@ impl JournalFile {
         self.file.look()
     }
 
-    /// Writes it; durable when this returns.
+    /// Writes the journal. It is durable when this returns.
     pub fn write(&self, journal: &Journal) -> Result<(), Fault> {
         self.file.write(journal)
     }

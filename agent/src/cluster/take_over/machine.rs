@@ -1,65 +1,67 @@
-//! What is next in a take-over, decided from its journal and what is seen. Pure.
+//! Plans the next action of a store import from its journal and the observed state. Pure.
 //!
-//! The rules: the store is moved only when every snapshot is whole and durable; a name for it is chosen before, so
-//! that a store of that name is the one that was moved. A stream that the forest has, and was not asked for by this
-//! take-over, is somebody else's and never touched; nor is one that holds messages which the snapshot cannot account
-//! for. Measured on 2.15.1: a restore that was cut short leaves a name without a stream, which must be
-//! deleted before another restore; on 2.15.1 it may leave the messages that had arrived, too.
+//! The store is moved only when every snapshot is complete and durable. Its new path is chosen beforehand, so a store
+//! at that path is known to be the moved one. A stream in the forest is never touched if this import did not request
+//! it, or if it has messages that the snapshot does not account for.
+//!
+//! Measured on 2.15.1: an interrupted restore leaves a name without a stream, which must be deleted before the next
+//! restore. It may also leave the messages that had already arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::take_over::journal::{Carried, Extent, Journal, Progress, Stage};
 use crate::engine::store::Store;
 
-/// A stream of the forest.
+/// The observed state of a stream in the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// A name, and nobody who knows the stream: a restore that goes on, or was cut short.
+    /// The name exists but no server has the stream, because a restore is in progress or was interrupted.
     Half,
     There {
         extent: Extent,
-        /// Names of its consumers.
+        /// Names of the stream's durable consumers.
         consumers: BTreeSet<String>,
     },
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct World<'a> {
-    /// What was noted.
+    /// The import journal, if there is one.
     pub journal: Option<&'a Journal>,
-    /// What lies where the engine's store should be.
+    /// The kind of store in the engine's data directory.
     pub store: Store,
-    /// Is there anything where the store is to be moved to?
+    /// Whether the path that the store is moved to exists.
     pub aside_stands: bool,
-    /// The forest's streams; `None`: not asked yet.
+    /// The forest's streams, or `None` if they have not been queried yet.
     pub streams: Option<&'a BTreeMap<String, Found>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// There is no standalone store, and none was being taken over.
+    /// There is no standalone store and no import has been started.
     Nothing,
-    /// It was done before.
+    /// The import has already finished.
     Already,
-    /// All snapshots are made, and then the store is moved aside.
+    /// Take all snapshots, then move the store aside.
     Read,
-    /// It has been; that is noted.
+    /// Record that the store has been moved.
     Moved,
     Ask,
     Restore(String),
-    /// This one was restored in part: it is deleted, unless it comes to be whole by itself, then restored.
+    /// Delete this partially restored stream and restore it again, unless its restore completes by itself.
     Replace(String),
-    /// This one was restored, and that is noted.
+    /// Record that this stream has been restored.
     Accept(String),
-    /// This one was restored with consumers that are not where they were: it is taken away, unless it was written to.
+    /// Delete this stream because its consumer positions are wrong, unless it has been written to.
     Undo(String),
-    /// All streams are there, but those of these names: the forest has others, with so many messages before theirs end.
+    /// All streams are restored except these, whose names are taken by other streams. Each comes with that stream's
+    /// last sequence number.
     Conflict(Vec<(String, u64)>),
-    /// All are restored.
+    /// Finish the import, because all streams are restored.
     Finish,
-    /// The store is gone from its place, and not to where it was to go.
+    /// The store is neither in its original place nor at its new path.
     Gone,
-    /// Another standalone store was begun since.
+    /// A new standalone store has been created during the import.
     Another,
 }
 
@@ -106,7 +108,7 @@ fn restoring(journal: &Journal, streams: Option<&BTreeMap<String, Found>>) -> Ne
 
 fn is_whole(stream: &Carried, found: &Found) -> bool {
     let Found::There { extent, consumers } = found else { return false };
-    // Of a stream in which nothing was, its consumers alone tell that it is the one.
+    // A stream that had no messages can be identified only by its consumers.
     let has_all = || stream.consumers.iter().all(|position| consumers.contains(&position.name));
     extent.continues(&stream.extent) && (stream.extent.messages > 0 || has_all())
 }

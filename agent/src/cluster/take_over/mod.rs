@@ -1,4 +1,5 @@
-//! The store of a standalone server is carried into the forest: as it is, a cluster would delete its streams.
+//! Imports the store of a standalone server into the forest. A clustered server would delete the streams in such a
+//! store.
 //!
 //! ```text
 //!   reading:   a server of its own on the store, heard on loopback alone ──► snapshots of all streams, with consumers
@@ -6,9 +7,9 @@
 //!   restoring: each stream from its snapshot, compared with what was noted of it
 //! ```
 //!
-//! The command does it; the agent leaves a standalone store alone. How far it is stands in a journal, so that a
-//! command that was killed goes on when it is run again; what is next is decided by `machine`, pure. Nothing is
-//! deleted but this command's own snapshots, at the end, and a stream that it began to restore and that is empty.
+//! A command performs the import, and the daemon never touches a standalone store. Progress is recorded in a journal,
+//! so a killed command resumes when it is run again. A pure function plans each action. The import deletes only its own
+//! snapshots, at the end, and streams that it failed to restore completely and that no client has written to.
 
 pub mod journal;
 pub mod machine;

@@ -1,48 +1,48 @@
-//! What keeps a standalone store from being taken over whole. Pure.
+//! Preflight checks: finds everything that prevents a complete import of a standalone store. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Every other account's streams a client of the forest could not see.
+/// The only account that can be imported. The forest's clients could not see the streams of any other.
 pub const ACCOUNT: &str = "$G";
-/// Beside the streams.
+/// Free space required in addition to the stream data, in bytes.
 const SLACK: u64 = 64 << 20;
 
-/// A stream as the server on the old store tells of it.
+/// A stream as reported by the server on the old store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
     pub name: String,
     pub in_memory: bool,
-    /// What it holds, in bytes.
+    /// Size of the stored messages in bytes.
     pub bytes: u64,
-    /// What it reserves, in bytes; 0: nothing.
+    /// Reserved space in bytes, or 0 if none is reserved.
     pub max_bytes: u64,
 }
 
-/// What is known before anything is done.
+/// Facts collected before the import changes anything.
 #[derive(Debug, Clone, Default)]
 pub struct Survey {
     /// The streams on the disk, by account.
     pub on_disk: BTreeMap<String, BTreeSet<String>>,
-    /// Those of which the server tells.
+    /// The streams that the server reports.
     pub told: Vec<Told>,
-    /// Bytes free where the store lies.
+    /// Free bytes on the store's file system.
     pub free: u64,
     /// Bytes that the engine may store.
     pub limit: u64,
 }
 
-/// One thing that stands in the way.
+/// A problem that prevents the import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
     /// A stream of another account: `ACCOUNT/STREAM`.
     OtherAccount(String),
-    /// It lies in memory: there is nothing to snapshot.
+    /// A memory stream, which cannot be snapshotted.
     InMemory(String),
-    /// The server cannot make sense of it.
+    /// A stream that exists on disk but that the server cannot read.
     Unreadable(String),
-    /// So many bytes are needed for snapshots and restored streams, and so many are free.
+    /// Not enough disk space for the snapshots and restored streams, as (needed, free) bytes.
     Space(u64, u64),
-    /// So many bytes are in the streams or reserved by them, and so many may the engine store.
+    /// The streams hold or reserve more than the engine may store, as (needed, limit) bytes.
     Limit(u64, u64),
 }
 
@@ -70,7 +70,7 @@ impl Obstacle {
         }
     }
 
-    /// The name by which a person may leave it behind.
+    /// Returns the stream name that the operator can exclude from the import to resolve this problem.
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::OtherAccount(name) | Self::InMemory(name) | Self::Unreadable(name) => Some(name),
@@ -79,8 +79,8 @@ impl Obstacle {
     }
 }
 
-/// The streams that are carried over, or what stands in the way. `left_behind`: those that are not, as a person
-/// wants it.
+/// Returns the names of the streams to import, or all problems that prevent the import. `left_behind` holds the streams
+/// that the operator has excluded.
 pub fn carried(survey: &Survey, left_behind: &BTreeSet<String>) -> Result<Vec<String>, Vec<Obstacle>> {
     let mut obstacles = Vec::new();
     let told: BTreeSet<&str> = survey.told.iter().map(|told| told.name.as_str()).collect();
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_stands_in_the_way_is_named_at_once() {
+    fn preflight_reports_all_problems_at_once_and_skips_excluded_streams() {
         let none = BTreeSet::new();
         assert_eq!(carried(&survey(), &none), Ok(vec!["a".to_owned(), "b".to_owned()]));
         let mut ill = survey();

@@ -1,18 +1,19 @@
-//! Servers that still run on a store, found in /proc: one that goes on would write past the snapshots.
+//! Finds servers that are still running on a store by scanning `/proc`. Their later writes would be missing from the
+//! snapshots.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// A process that has to do with a store.
+/// A process that uses a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
     pub pid: u32,
     pub command: String,
 }
 
-/// Processes that have a file of the store in `data_dir` open, and servers that were started with that directory, or
-/// with a configuration that names it. Of other users' processes only root sees all.
+/// Returns the processes that have a file of the store in `data_dir` open, and the servers whose arguments or
+/// configuration name that directory. Only root can fully inspect other users' processes.
 pub fn on(data_dir: &Path) -> Vec<Other> {
     let real = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
     let own = std::process::id();
@@ -28,7 +29,7 @@ fn look(pid: u32, real: &Path, named: &Path) -> Option<Other> {
         arguments.split(|byte| *byte == 0).filter(|argument| !argument.is_empty()).collect();
     let serves = arguments.first().is_some_and(|program| program.ends_with(b"nats-server"));
     let names = |text: &[u8]| [real, named].iter().any(|path| mentions(text, path.as_os_str().as_bytes()));
-    // A take-over reads a copy.
+    // Also check the import directory, because an import reads a copy of the store.
     let is_it = ["jetstream", "take-over"].iter().any(|dir| has_open(&proc, &real.join(dir)))
         || serves
             && (arguments.iter().skip(1).any(|argument| names(argument))
@@ -37,14 +38,15 @@ fn look(pid: u32, real: &Path, named: &Path) -> Option<Other> {
     is_it.then(|| Other { pid, command: words.collect::<Vec<_>>().join(" ") })
 }
 
-/// Who has but a directory open, looks: the agent does.
+/// Returns whether the process has a regular file under `dir` open. Directories are ignored because the agent itself
+/// lists them.
 fn has_open(proc: &Path, dir: &Path) -> bool {
     let open = fs::read_dir(proc.join("fd")).into_iter().flatten().flatten();
     open.filter_map(|entry| fs::read_link(entry.path()).ok())
         .any(|path| path.starts_with(dir) && path.is_file())
 }
 
-/// The text of the configuration that a server was started with.
+/// Returns the contents of the configuration file that a server was started with.
 fn configuration(proc: &Path, arguments: &[&[u8]]) -> Option<Vec<u8>> {
     let flag =
         arguments.iter().position(|argument| [&b"-c"[..], b"--config", b"-config"].contains(argument))?;
@@ -53,7 +55,7 @@ fn configuration(proc: &Path, arguments: &[&[u8]]) -> Option<Vec<u8>> {
     fs::read(cwd.join(file)).ok()
 }
 
-/// `path` is in `text`, as a whole: `/srv/nats` is not in `/srv/nats-2`.
+/// Returns whether `text` contains `path` as a whole path. For example, `/srv/nats` does not match `/srv/nats-2`.
 fn mentions(text: &[u8], path: &[u8]) -> bool {
     let ends =
         |next: Option<&u8>| next.is_none_or(|byte| !byte.is_ascii_alphanumeric() && !b"-_.".contains(byte));
@@ -68,18 +70,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_mentioned_as_a_whole() {
+    fn path_match_ignores_longer_names_with_the_same_prefix() {
         assert!(mentions(b"store_dir: \"/srv/nats\"", b"/srv/nats"));
         assert!(mentions(b"--store_dir=/srv/nats/", b"/srv/nats"));
         assert!(!mentions(b"store_dir: /srv/nats-2", b"/srv/nats") && !mentions(b"", b"/srv/nats"));
     }
 
     #[test]
-    fn who_has_a_file_of_it_open_is_found_and_nobody_else() {
+    fn only_other_processes_with_an_open_store_file_are_found() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("jetstream")).unwrap();
         let file = fs::File::create(dir.path().join("jetstream/1.blk")).unwrap();
-        // What other tests start has this file open too, until it is executed.
+        // Look up by pid, because children of other tests also have this file open between fork and exec.
         let found = |pid: u32| on(dir.path()).into_iter().find(|other| other.pid == pid);
         assert_eq!(found(std::process::id()), None);
         let mut holder = Command::new("sh")
@@ -88,7 +90,7 @@ mod tests {
             .stdout(file)
             .spawn()
             .unwrap();
-        // A process that is just being executed has no command line for a moment.
+        // A process briefly has no command line during exec.
         let until = Instant::now() + Duration::from_secs(60);
         while !found(holder.id()).is_some_and(|seen| seen.command.ends_with("holder")) {
             assert!(Instant::now() < until, "{:?}", found(holder.id()));

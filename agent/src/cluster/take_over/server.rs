@@ -1,7 +1,7 @@
-//! A server of the command's own on a standalone store, for as long as the streams are read from it: heard on loopback
-//! alone, at a port that the kernel picks, by a password that nobody else knows.
+//! The temporary server that the import runs on a standalone store to read its streams. It listens only on loopback, on
+//! a port chosen by the kernel, and requires a random password.
 //!
-//! It goes on if its command is killed; the next one finds it by its configuration's path, and ends it.
+//! It keeps running if the command is killed. The next run finds it by its configuration path and stops it.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,28 +22,29 @@ use crate::jetstream::client::Api;
 use crate::settings::Settings;
 
 const CONFIG: &str = "take-over.conf";
-/// A large store takes long to be read through.
+/// Startup timeout. A large store takes a long time to load.
 const START: Duration = Duration::from_secs(600);
 const STOP: Duration = Duration::from_secs(120);
 const CONNECT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
-/// What streams may reserve is asked later, of the server that takes them over.
+/// An effectively unlimited storage limit. Reservations are checked later against the limit of the importing engine.
 const ANY_AMOUNT: u64 = 1 << 60;
 
 #[derive(Debug)]
 pub struct StoreServer {
     child: Child,
     log: PathBuf,
-    /// Where its configuration lies, and it writes its ports.
+    /// Directory for the server's configuration and ports file.
     dir: PathBuf,
 }
 
 impl StoreServer {
-    /// Starts `binary` on the store in `dir`, and connects.
+    /// Starts `binary` on the store in `dir` and connects to it.
     ///
     /// # Errors
-    /// `engine_missing` or `engine_not_executable` where it cannot be run, `engine_store` with its last words where
-    /// it does not serve, `state_dir` where its configuration cannot be written.
+    /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, and with `state_dir` if the
+    /// configuration cannot be written. Fails with `engine_store` and the last log lines if the server does not accept
+    /// clients.
     pub async fn start(settings: &Settings, binary: &Path, dir: &Path) -> Result<(Self, Api), Fault> {
         let config = path(settings);
         let login = Credentials::generate("take-over");
@@ -52,7 +53,7 @@ impl StoreServer {
         files::parent_dir(&log).map_err(unwritable)?;
         let text = render(settings, &login, &log, dir);
         files::put(&config, text.as_bytes(), 0o600).map_err(unwritable)?;
-        // Of an earlier life.
+        // Remove the log of a previous run.
         let _ = fs::remove_file(&log);
         let child = Command::new(binary)
             .arg("-c")
@@ -70,7 +71,8 @@ impl StoreServer {
         Ok((server, api))
     }
 
-    /// The file in which it tells of its ports: named by its executable, whatever that is called, and its pid.
+    /// Returns the server's ports file. It is found by pid, because the rest of its name depends on the executable's
+    /// name.
     fn ports(&self) -> Option<PathBuf> {
         let end = format!("_{}.ports", self.child.id());
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -110,10 +112,10 @@ impl StoreServer {
         Fault::new(Reason::EngineStore, message)
     }
 
-    /// Ends it, and waits until it has put away its store.
+    /// Stops the server and waits until it has closed its store and exited.
     ///
     /// # Errors
-    /// `engine_store` where it does not end.
+    /// Fails with `engine_store` if it does not exit in time.
     pub async fn stop(mut self) -> Result<(), Fault> {
         crate::engine::lame_duck::end(self.child.id());
         let until = Instant::now() + STOP;
@@ -130,7 +132,7 @@ impl StoreServer {
 impl Drop for StoreServer {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
-            // Nothing was asked of it but reading.
+            // Killing is safe, because the server was only used for reading.
             let _ = self.child.kill().and_then(|()| self.child.wait());
         }
         let config = Some(self.dir.join(CONFIG));
@@ -169,11 +171,10 @@ fn render(settings: &Settings, login: &Credentials, log: &Path, store: &Path) ->
     )
 }
 
-/// The servers that run on the engine's store and are not this command's own; of those, what an earlier command left
-/// behind is ended first.
+/// Stops any temporary server left by a previous import, and returns the other processes that use the engine's store.
 ///
 /// # Errors
-/// `engine_store` where one of those does not end.
+/// Fails with `engine_store` if a leftover server does not exit in time.
 pub async fn others(settings: &Settings) -> Result<Vec<Other>, Fault> {
     let config = path(settings);
     let until = Instant::now() + STOP;

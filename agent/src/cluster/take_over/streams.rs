@@ -1,5 +1,4 @@
-//! Streams between a server and files: what there is, snapshots, restores. By JetStream's API alone, as any client
-//! could.
+//! Lists streams, snapshots them to files and restores them, using only the public JetStream API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,28 +18,29 @@ use crate::fault::Fault;
 use crate::jetstream::client::Api;
 use crate::jetstream::monitor::Unanswered;
 
-/// Small enough for a server's smallest usual payload.
+/// Chunk size in bytes. It fits the smallest common `max_payload`.
 const CHUNK: usize = 128 << 10;
 const ASK: Duration = Duration::from_secs(8);
-/// A name of the meta group of which nobody has the stream.
+/// Error code for a stream name that the meta group knows but no server has.
 const NOT_FOUND: u64 = 404;
-/// The next chunk of a snapshot, or the server's word for one of a restore.
+/// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
 const NEXT: Duration = Duration::from_secs(60);
-/// After its last chunk a stream is unpacked, read through and, in a cluster, voted for.
+/// Timeout after the last restore chunk, while the server unpacks and loads the stream and, in a cluster, elects its
+/// leader.
 const UNPACKED: Duration = Duration::from_secs(600);
 
-/// All streams as STREAM.LIST tells of them.
+/// Returns all streams as reported by `STREAM.LIST`.
 pub async fn list(api: &Api) -> Result<Vec<Value>, Unanswered> {
     api.all("STREAM.LIST", "streams").await
 }
 
-/// What a survey wants to know of a stream.
+/// Extracts the facts that the preflight checks need from a `STREAM.LIST` item.
 pub fn told(stream: &Value) -> Told {
     Told {
         name: name(stream),
         in_memory: stream.pointer("/config/storage").and_then(Value::as_str) == Some("memory"),
         bytes: number(stream, "/state/bytes"),
-        // -1: nothing is reserved.
+        // The server reports -1 if nothing is reserved, which becomes 0 here.
         max_bytes: number(stream, "/config/max_bytes"),
     }
 }
@@ -57,7 +57,7 @@ fn extent(state: Option<&Value>) -> Extent {
     state.and_then(|state| serde_json::from_value(state.clone()).ok()).unwrap_or_default()
 }
 
-/// The durable consumers of a stream, by name.
+/// Returns the positions of a stream's durable consumers, sorted by name.
 pub async fn positions(api: &Api, stream: &str) -> Result<Vec<Position>, Unanswered> {
     let consumers = api.all(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
     let mut positions: Vec<_> = consumers.iter().filter_map(position).collect();
@@ -74,10 +74,10 @@ fn position(consumer: &Value) -> Option<Position> {
     })
 }
 
-/// Writes the snapshot of a stream, consumers and all, to `dir/file`; durable when this returns.
+/// Writes a snapshot of a stream and its consumers to `dir/file`. It is durable when this returns.
 ///
 /// # Errors
-/// `engine_store` where the server refuses or falls silent, `data_dir` where it cannot be written.
+/// Fails with `engine_store` if the server refuses or times out, and with `data_dir` if the file cannot be written.
 pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Result<Carried, Fault> {
     let name = name(stream);
     let silent =
@@ -98,7 +98,7 @@ pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Resu
         let chunk = chunk.map_err(|_| silent(format!("nothing came for {} s", NEXT.as_secs())))?;
         let chunk = chunk.ok_or_else(|| silent("the connection closed".to_owned()))?;
         if chunk.payload.is_empty() {
-            // New servers say here how it ended.
+            // Newer servers report the result in the status of the final message.
             match (chunk.status.map(|status| status.as_u16()), chunk.description) {
                 (None | Some(204), _) => break,
                 (Some(code), why) => return Err(silent(format!("{code} {}", why.unwrap_or_default()))),
@@ -117,15 +117,15 @@ pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Resu
     Ok(Carried { name, snapshot: file.to_owned(), config, state, extent, consumers, progress })
 }
 
-/// Asks for a stream to be restored from `dir`; what came of it, as the server tells.
+/// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
 ///
 /// # Errors
-/// `take_over_failed` with the server's words, `data_dir` where the snapshot cannot be read.
+/// Fails with `take_over_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
 pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, Fault> {
     let failed = |err: Unanswered| {
         let fault =
             Fault::new(Reason::TakeOverFailed, format!("stream {} is not restored: {err}", stream.name));
-        // Snapshots of 2.15 are read by no older server, and one of those may lead.
+        // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
         match fault.message.contains("invalid tar header") {
             true => fault.advise(
                 "a server of the forest is older than this node's: bring all nodes to one version (morpheus upgrade), \
@@ -153,7 +153,7 @@ pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, 
     }
 }
 
-/// The streams of these names, as the forest has them.
+/// Returns the state of each stream in `names` that exists in the forest.
 pub async fn found(api: &Api, names: &BTreeSet<String>) -> Result<BTreeMap<String, Found>, Unanswered> {
     let mut found = BTreeMap::new();
     for name in api.names().await?.into_iter().filter(|name| names.contains(name)) {

@@ -1,5 +1,7 @@
-//! By which credentials and configuration the witness runs: a note in runtime_dir. It reads them when it starts or is told, so that
-//! one that was started by other credentials is restarted; by another configuration, when a person wants the servers restarted.
+//! Records in `runtime_dir` which credentials and configuration the running witness has loaded.
+//!
+//! The witness reads them only at startup or on reload. A witness with outdated credentials is restarted. A witness
+//! with an outdated configuration is restarted when the operator requests a restart of the servers.
 
 use std::path::Path;
 
@@ -11,15 +13,15 @@ use crate::state::{File, Kept, StateFile};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
-    /// Of the credentials that its configuration has.
+    /// Digest of the credentials and certificate in the configuration.
     pub digest: String,
-    /// The process that ran when they changed: it has read those of before.
+    /// Pid of the process that was running when the digest changed, and therefore has the previous credentials.
     pub stale: Option<u32>,
-    /// Was it more than the certificate that changed? Told to read another password, a server drops the routes by the one of
-    /// before, and writes each with that password into its log.
+    /// Whether more than the certificate changed. If a server reloads a new password, it drops the routes that use the
+    /// old one and logs each of them with that password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_other_password: bool,
-    /// The sha256 of the configuration that it was started by.
+    /// SHA-256 of the configuration that the witness was started with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<String>,
 }
@@ -28,56 +30,57 @@ impl Kept for Note {
     const FILE: File = File::WitnessCredentials;
 }
 
-/// A digest begins with so many digits of the credentials alone; those of the certificate follow.
+/// Length of the digest prefix that covers only the credentials. The rest covers the certificate.
 const OF_CREDENTIALS: usize = 32;
 
-/// The note's file.
+/// The state file that records what the witness has loaded.
 pub type NoteFile = StateFile<Note>;
 
 impl NoteFile {
-    /// Does it speak of other credentials than these? Where there is none, what runs has them: a note is made before any
-    /// rotation.
+    /// Returns whether a different digest is recorded. Without a record, the running witness is assumed to be up to
+    /// date, because a record is written before any rotation.
     pub fn is_of_others(&self, digest: &str) -> bool {
         self.read().is_some_and(|note| note.digest != digest)
     }
 
-    /// Does it speak of these? One that is lost is made again while nothing changes, so that the next change finds it.
+    /// Returns whether this digest is recorded. A lost record is recreated while nothing changes, so that the next
+    /// change is detected.
     pub fn is_of(&self, digest: &str) -> bool {
         self.read().is_some_and(|note| note.digest == digest)
     }
 
-    /// The process that can read, while it runs, what has changed: a certificate.
+    /// Returns the pid of the process that needs only a reload, because nothing but the certificate changed.
     pub fn reads_anew(&self) -> Option<u32> {
         self.read().filter(|note| !note.is_other_password)?.stale
     }
 
-    /// The process that has read other credentials than those noted.
+    /// Returns the pid of the process that loaded credentials other than the recorded ones.
     pub fn stale(&self) -> Option<u32> {
         self.read()?.stale
     }
 
-    /// Would a restart change nothing of the process `pid`, whose configuration stands in `file`? Where nothing is noted nobody
-    /// knows.
+    /// Returns whether the process `pid` has loaded the configuration in `file`, so that a restart would change
+    /// nothing. Returns `false` if nothing is recorded.
     pub fn is_current(&self, pid: u32, file: &Path) -> bool {
         let note = self.read().filter(|note| note.stale != Some(pid));
         note.and_then(|note| note.config).is_some_and(|config| Some(config) == sha256_of(file))
     }
 
-    /// Notes the sha256 of the configuration by which the witness is started next, or, where it `runs` and nothing is known,
-    /// by which it was.
+    /// Records the SHA-256 of the configuration for the next start. If the witness is running (`runs`), this only fills
+    /// in a missing value.
     pub fn starts_by(&self, config: Option<String>, runs: bool) -> Result<(), Fault> {
         let Some(note) = self.read().filter(|note| note.config.is_none() || !runs) else { return Ok(()) };
         if note.config == config { Ok(()) } else { self.write(&Note { config, ..note }) }
     }
 
-    /// The witness that runs has read what stands in `file`.
+    /// Records that the running witness has reloaded `file`.
     pub fn has_read(&self, file: &Path) -> Result<(), Fault> {
         let Some(note) = self.read() else { return Ok(()) };
         self.write(&Note { stale: None, is_other_password: false, config: sha256_of(file), ..note })
     }
 
-    /// Notes that the configuration has these from now on, while `running` runs. Where it says so already, nothing
-    /// changes.
+    /// Records a new credentials digest and marks the process `running` as outdated. Does nothing if the digest is
+    /// unchanged.
     pub fn note(&self, digest: &str, running: Option<u32>) -> Result<(), Fault> {
         let before = self.read();
         if before.as_ref().is_some_and(|note| note.digest == digest) {
@@ -94,7 +97,7 @@ impl NoteFile {
     }
 }
 
-/// Of a file's content; `None`: it cannot be read.
+/// Returns the SHA-256 of a file's contents, or `None` if it cannot be read.
 pub fn sha256_of(file: &Path) -> Option<String> {
     std::fs::read(file).ok().map(|text| Sha256::of(text).to_string())
 }
@@ -126,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_read_by_what_runs_and_a_password_is_not() {
+    fn certificate_change_allows_a_reload_but_password_change_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let file = NoteFile::new(&settings(dir.path()));
         let digest = |password: &str, certificate: &str| password.repeat(OF_CREDENTIALS) + certificate;
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ran_while_credentials_changed_is_stale_and_nothing_else() {
+    fn only_the_process_running_during_a_credential_change_is_stale() {
         let dir = tempfile::tempdir().unwrap();
         let file = NoteFile::new(&settings(dir.path()));
         assert!(!file.is_of_others("a"));

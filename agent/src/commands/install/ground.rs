@@ -1,4 +1,5 @@
-//! What the units rest on: the servers' user, and directories that it gets to and that the agent may write to.
+//! Prerequisites of the units: the service user, the directories that it must reach, and those that the agent writes
+//! to.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +10,12 @@ use crate::account::{Account, SERVERS};
 use crate::files;
 use crate::settings::Settings;
 
-/// The servers' user, for systemd-sysusers.
+/// Definition of the service user for `systemd-sysusers`.
 const USER: &str = include_str!("../../../../systemd/nimsforest.conf");
 pub(in super::super) const USER_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
 pub(in super::super) const HOMES: &str = "/var/lib/nimsforest";
 
-/// Makes all of it; what is there already is left, but for its doors.
+/// Creates the user and the directories. Existing ones are kept, but their permissions may be adjusted.
 pub(super) fn prepare(settings: &Settings) -> anyhow::Result<()> {
     let name = settings.engine.user.as_deref().unwrap_or(SERVERS);
     if name == SERVERS {
@@ -49,11 +50,11 @@ pub(super) fn prepare(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The directories that the agent writes to.
+/// Returns the directories that the agent writes to.
 pub(super) fn written(settings: &Settings) -> Vec<PathBuf> {
     let above = |path: &Path| path.parent().unwrap_or(Path::new("/")).to_owned();
     let registry = match &settings.share {
-        // Never the mountpoint itself: see the unit.
+        // Use the parent, never the mountpoint itself. The unit file explains why.
         Some(share) => above(&share.mountpoint),
         None => above(&settings.registry),
     };

@@ -1,4 +1,4 @@
-//! The units for this machine: the embedded ones, with this executable, this agent.yaml, and the paths that it names.
+//! Renders the embedded systemd units for this machine's executable, its `agent.yaml` and the paths configured there.
 
 use std::path::Path;
 
@@ -7,23 +7,23 @@ use anyhow::{Context, bail};
 use super::ground::written;
 use crate::settings::Settings;
 
-/// The units as they stand in the repository.
+/// The unit files from the repository.
 const AGENT: &str = include_str!("../../../../systemd/forest-agent.service");
 const SHARE: &str = include_str!("../../../../systemd/forest-share.service");
 const SOCKET: &str = include_str!("../../../../systemd/forest-share.socket");
-/// The paths which the embedded units have, replaced where this machine's differ.
+/// Default paths in the embedded units. They are replaced if this machine's paths differ.
 const EXECUTABLE: &str = "/usr/local/bin/forest-agent";
 const DEFAULT_CONFIG: &str = "/etc/morpheus/agent.yaml";
-/// What begins the line of the paths that may be written to.
+/// Start of the line that lists the writable paths.
 const WRITABLE: &str = "\nReadWritePaths=";
-/// The file systems that have to be there first.
+/// The line that lists the file systems to mount before the agent starts.
 const MOUNTS: &str = "RequiresMountsFor=/var/lib/nimsforest/jetstream /var/lib/forest-agent";
 
-/// What they are called; the agent's last.
+/// Names of the units, with the agent's unit last.
 pub(in super::super) const NAMES: [&str; 3] =
     ["forest-share.socket", "forest-share.service", "forest-agent.service"];
 
-/// Name and text of each.
+/// Returns the name and contents of each unit.
 pub(super) fn all(
     settings: &Settings,
     executable: &Path,
@@ -36,7 +36,7 @@ pub(super) fn all(
     Ok([(socket, SOCKET.to_owned()), (share, mount), (unit, agent)])
 }
 
-/// The unit for this executable and this agent.yaml.
+/// Substitutes the executable and the configuration path into the unit's command line.
 fn command(unit: &str, verb: &str, executable: &Path, config: &Path) -> anyhow::Result<String> {
     let executable = plain(executable)?;
     let config = plain(config)?;
@@ -47,15 +47,15 @@ fn command(unit: &str, verb: &str, executable: &Path, config: &Path) -> anyhow::
     Ok(unit.replace(&format!("{EXECUTABLE} {verb}"), &command))
 }
 
-/// The unit that waits for the file systems of the store and of the state. One of an odd name is left to the agent, which
-/// looks whether its store is there.
+/// Makes the unit wait for the file systems of the store and the state directory. A path with special characters is
+/// omitted, and is left to the agent's own check that its store exists.
 fn mounted(unit: &str, settings: &Settings) -> String {
     let stores = [&settings.engine.data_dir, &settings.state_dir];
     let stores: Vec<_> = stores.into_iter().filter_map(|path| plain(path).ok()).collect();
     unit.replace(MOUNTS, &format!("RequiresMountsFor={}", stores.join(" ")))
 }
 
-/// Opens what the unit closes as far as `settings` name something there.
+/// Relaxes the unit's sandbox as far as the paths in `settings` and `read` require.
 fn sandbox(mut unit: String, settings: &Settings, read: &[&Path]) -> anyhow::Result<String> {
     let written = written(settings);
     let begin = unit.find(WRITABLE).context("the unit names no paths")? + WRITABLE.len();
@@ -71,7 +71,7 @@ fn sandbox(mut unit: String, settings: &Settings, read: &[&Path]) -> anyhow::Res
     let binary = settings.engine.binary.as_path();
     let all: Vec<_> = written.iter().map(AsRef::as_ref).chain(read.iter().copied()).chain([binary]).collect();
     let opened = [
-        // A share right below the root.
+        // Needed for a share that is mounted directly under `/`.
         (written.iter().any(|path| path == Path::new("/")), "ProtectSystem=strict", "ProtectSystem=full"),
         (all.iter().any(|path| is_private(path)), "ProtectHome=yes", "ProtectHome=no"),
         (
@@ -86,12 +86,12 @@ fn sandbox(mut unit: String, settings: &Settings, read: &[&Path]) -> anyhow::Res
     Ok(unit)
 }
 
-/// Does `path` lie in what ProtectHome closes?
+/// Returns whether `ProtectHome` hides `path`.
 pub(super) fn is_private(path: &Path) -> bool {
     ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
 }
 
-/// A path as an item of a list, which need not be there.
+/// Formats `path` as an optional (`-` prefixed) item of a path list, quoted if necessary.
 fn listed(path: &Path) -> anyhow::Result<String> {
     if let Ok(text) = plain(path) {
         return Ok(format!("-{text}"));
@@ -104,7 +104,8 @@ fn listed(path: &Path) -> anyhow::Result<String> {
     Ok(format!("\"-{text}\""))
 }
 
-/// A path that a unit file takes without quoting; systemd's own rules for anything else are not worth the risk.
+/// Returns `path` if a unit file accepts it without quoting. Other paths are rejected, because systemd's quoting rules
+/// are easy to get wrong.
 fn plain(path: &Path) -> anyhow::Result<&str> {
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_units_name_this_executable_and_config() {
+    fn units_use_the_given_executable_and_config() {
         assert_eq!(units("", EXECUTABLE, DEFAULT_CONFIG), [SOCKET, SHARE, AGENT]);
         let [_, share, agent] = units("", "/opt/fa/forest-agent", "/srv/a.yaml");
         assert!(agent.contains("\nExecStart=/opt/fa/forest-agent run --config /srv/a.yaml\n"), "{agent}");
@@ -138,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn odd_paths_are_refused() {
+    fn executable_path_with_special_characters_is_rejected() {
         let settings = Settings::parse("forest_id: f\nnode_id: n\n", Path::new("agent.yaml")).unwrap();
         let err = all(&settings, Path::new("/opt/my agent"), Path::new(DEFAULT_CONFIG)).unwrap_err();
         assert!(err.to_string().contains("/opt/my agent"));
     }
 
     #[test]
-    fn what_the_settings_name_can_be_written_and_a_mountpoint_is_never_in_the_list() {
+    fn sandbox_allows_configured_paths_but_never_lists_the_mountpoint() {
         let share = |mountpoint: &str| {
             agent(&format!("share: {{ source: //h/s, username: u, mountpoint: {mountpoint} }}\n"))
         };

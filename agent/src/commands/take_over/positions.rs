@@ -15,11 +15,12 @@ use crate::commands::output::explain;
 use crate::fault::Fault;
 use crate::jetstream::client::Api;
 
-/// So often in all a stream is restored once more.
+/// Maximum number of repeated restores, across all streams.
 const TRIES: u32 = 5;
 
 impl TakeOver<'_> {
-    /// A stream is restored once its consumers are where they were; else it is taken away, to be restored once more.
+    /// Marks a stream as restored if its consumers are at their recorded positions. Otherwise marks it to be deleted
+    /// and restored again.
     pub(super) async fn verify(&self, api: &Api, journal: &mut Journal, name: &str) -> Result<(), Failure> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let behind = behind(api, stream).await;
@@ -38,12 +39,13 @@ impl TakeOver<'_> {
         self.progress(journal, name, Progress::Undoing)
     }
 
-    /// Takes away a restored stream that holds exactly what its snapshot does. First nobody can write to it any more:
-    /// what was acknowledged meanwhile would be lost with it. Where something was, it stays.
+    /// Deletes a restored stream if it holds exactly the messages of its snapshot. Its subjects are replaced first to
+    /// block writes, because a message acknowledged in the meantime would be lost. A stream that has been written to is
+    /// kept.
     pub(super) async fn undo(&self, api: &Api, journal: &mut Journal, name: &str) -> Result<(), Failure> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let hears = stream.config.get("subjects").and_then(serde_json::Value::as_array);
-        // A mirror, and what has sources alone, gets again what it got meanwhile.
+        // A mirror, or a stream with only sources, fetches its messages again and needs no write block.
         let hears = hears.is_some_and(|subjects| !subjects.is_empty());
         let update = format!("STREAM.UPDATE.{name}");
         if hears {
@@ -75,7 +77,8 @@ fn is_as_noted(stream: &Carried, found: &BTreeMap<String, Found>) -> bool {
     }
 }
 
-/// The consumers that do not come to be where they were, or further: they follow their stream after a moment.
+/// Returns the consumers that have not reached their recorded positions by the timeout. Consumers appear shortly after
+/// their stream.
 async fn behind(api: &Api, stream: &Carried) -> Vec<String> {
     let until = Instant::now() + SETTLES;
     loop {

@@ -1,5 +1,5 @@
-//! The first half: snapshots of all streams, then the store is moved aside. Until that, nothing was changed, and a
-//! failure leaves nothing behind.
+//! First phase of an import: takes snapshots of all streams, then moves the store aside. Nothing is changed before the
+//! move, and an earlier failure leaves nothing behind.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +27,7 @@ use crate::settings::Settings;
 
 impl TakeOver<'_> {
     pub(super) async fn read(&self) -> Result<Journal, Failure> {
-        // Who is to run the engine afterwards?
+        // The daemon must be running, because it starts the engine afterwards.
         status::ask(self.settings).await?;
         self.nobody_serves_it().await?;
         let mut journal = self.file.begin(self.behind.iter().cloned().collect());
@@ -48,7 +48,7 @@ impl TakeOver<'_> {
         Ok(journal)
     }
 
-    /// A server that still runs on the store would go on writing into it.
+    /// Fails if a server is still running on the store, because it would keep writing to it.
     async fn nobody_serves_it(&self) -> Result<(), Failure> {
         let others = server::others(self.settings).await?;
         let at = self.settings.listen.client;
@@ -77,12 +77,12 @@ impl TakeOver<'_> {
         let (binary, data_dir) = (&self.settings.engine.binary, &self.settings.engine.data_dir);
         reads_all(self.settings)?;
         let dir = self.snapshots();
-        // Of a command that was killed.
+        // Remove any snapshots left by a killed run.
         self.clear();
         private_dir(&dir)?;
-        // What is free now has room for the copy and the snapshots, and then for these and what is restored.
+        // The free space must hold the copy and the snapshots, and later the snapshots and the restored streams.
         let free = free_space(data_dir)?;
-        // The old store is kept as the old server left it, and can read it.
+        // Work on a copy, so that the old store stays unchanged and readable by the old server.
         let copy = dir.join("copy");
         explain(&format!("a server of its own reads a copy of {}", data_dir.display()));
         let (from, to) = (data_dir.join("jetstream"), copy.join("jetstream"));
@@ -109,12 +109,12 @@ impl TakeOver<'_> {
             |err: io::Error| Fault::new(Reason::DataDir, format!("cannot sync {}: {err}", dir.display()));
         fs::File::open(&dir).and_then(|dir| dir.sync_all()).map_err(unsynced)?;
         server.stop().await?;
-        // Its room is for what is restored; the rest goes with the snapshots.
+        // Free the space for the restored streams. Anything left is deleted with the snapshots.
         let _ = fs::remove_dir_all(&copy);
         Ok(all)
     }
 
-    /// The names of the streams that are carried over.
+    /// Returns the names of the streams to import.
     fn chosen(&self, survey: &Survey) -> Result<BTreeSet<String>, Failure> {
         let on_disk = survey.on_disk.values().flatten();
         let of_accounts = survey
@@ -155,7 +155,7 @@ impl TakeOver<'_> {
     }
 }
 
-/// Is the engine new enough for the old store? One that is not would lose messages without a word.
+/// Checks that the engine is new enough for the old store. An engine that is too old would silently lose messages.
 fn reads_all(settings: &Settings) -> Result<(), Fault> {
     let (binary, dir) = (&settings.engine.binary, &settings.engine.data_dir);
     let Some(engine) = Versions::default().supported(binary, settings.engine.kind)? else { return Ok(()) };
@@ -176,7 +176,7 @@ async fn copied(from: PathBuf, to: PathBuf) -> Result<(), Fault> {
     copied.map_err(|err| Fault::new(Reason::DataDir, err.to_string()))?
 }
 
-/// Copies a directory with all in it; where the file system can, without taking room.
+/// Copies a directory recursively, without using extra space if the file system supports reflinks.
 fn copy_all(from: &Path, to: &Path) -> Result<(), Fault> {
     let failed = |err: io::Error| {
         let message = format!("cannot copy {} to {}: {err}", from.display(), to.display());

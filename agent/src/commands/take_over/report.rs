@@ -1,4 +1,4 @@
-//! What is told of a take-over that is done.
+//! Formats the result of a completed import.
 
 use forest_core::time::rfc3339;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::cluster::take_over::journal::{Carried, Journal};
 use crate::settings::Settings;
 
-/// As `--json` has it.
+/// Returns the `--json` output.
 pub(super) fn json(settings: &Settings, done: Option<&Journal>) -> Value {
     let streams = done.map(|journal| &journal.streams[..]).unwrap_or_default();
     let streams: Vec<Value> = streams
@@ -29,7 +29,7 @@ pub(super) fn json(settings: &Settings, done: Option<&Journal>) -> Value {
     })
 }
 
-/// For a person.
+/// Returns the human-readable output.
 pub(super) fn text(settings: &Settings, done: Option<&Journal>) -> String {
     let Some(journal) = done else {
         return format!(

@@ -1,4 +1,5 @@
-//! `engine:process` on the node that runs NimsForest: its server alone, or another in its place, is no NimsForest.
+//! NimsForest's part of the health checks. On the active node, `engine:process` passes only if the application works. A
+//! running embedded or standby server is not enough.
 
 use forest_core::health::Status;
 use forest_core::reason::Reason;
@@ -9,18 +10,19 @@ use crate::node::{Finding, Observed};
 use crate::settings::EngineKind;
 use crate::steps::StepName;
 
-/// NimsForest's own, on every address.
+/// NimsForest's fixed monitoring port, on which it listens on all addresses.
 const MONITOR: u16 = 8222;
-/// So many that failed in a row are said by what they failed of.
+/// Number of consecutive failed runs after which their cause is reported.
 const AGAIN: u32 = 2;
 
-/// Why NimsForest does not work, beside a process that lives; `None`: it does, or another node runs it.
+/// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
+/// node is active.
 pub(super) fn ill(sources: &Sources<'_>) -> Option<Finding> {
     let (seen, now) = (sources.seen, sources.now);
     let pid = sources.engine.pid().filter(|_| seen.is_active(sources.settings))?;
     let observed = Observed::Count(pid.into());
     if seen.lives.pid() == Some(pid) {
-        // What its configured part says is a warning of its own.
+        // A failure of the part configured in `forest.yaml` is reported as a separate warning.
         let half = seen.lives.said().is_some_and(|said| said.half.is_some());
         let fault = seen.lives.lacks(now).filter(|_| !half)?;
         return Some(Finding::of(Status::Fail, &fault, observed, now).under_way());
@@ -37,7 +39,7 @@ pub(super) fn ill(sources: &Sources<'_>) -> Option<Finding> {
     Some(Finding::of(Status::Fail, &fault, observed, now).under_way())
 }
 
-/// NimsForest's monitoring port cannot be chosen: one that is configured otherwise is why nobody answers there.
+/// Explains an unreachable server if `listen.monitor` differs from NimsForest's fixed monitoring port.
 pub(super) fn elsewhere(sources: &Sources<'_>, found: &Finding) -> Option<Finding> {
     let port = sources.settings.listen.monitor.port();
     let runs = sources.seen.lives.pid().is_some() && sources.seen.lives.pid() == sources.engine.pid();
@@ -50,8 +52,8 @@ pub(super) fn elsewhere(sources: &Sources<'_>, found: &Finding) -> Option<Findin
     })
 }
 
-/// On a node that stands by: with two nodes none takes over by itself, for it could not tell a dead one from one that is cut
-/// off.
+/// Returns a fault on the standby node of a two-node forest whose peer is unreachable. There is no automatic failover
+/// with two nodes, because a dead peer cannot be distinguished from a network partition.
 pub(super) fn without_heir(sources: &Sources<'_>) -> Option<Fault> {
     let silent = sources.observation?.peers.iter().find(|peer| !peer.tcp)?;
     is_one_of_two(sources).then(|| {
@@ -63,14 +65,14 @@ pub(super) fn without_heir(sources: &Sources<'_>) -> Option<Fault> {
     })
 }
 
-/// Does this node stand by in a forest of two?
+/// Returns whether this node is the standby in a two-node forest.
 pub(super) fn is_one_of_two(sources: &Sources<'_>) -> bool {
     let (seen, settings) = (sources.seen, sources.settings);
     let nodes = seen.followed().names().len();
     settings.engine.kind == EngineKind::Nimsforest && !seen.is_active(settings) && nodes == 2
 }
 
-/// On the node that runs it: streams that are lost with one other.
+/// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.
 pub(super) fn single(sources: &Sources<'_>) -> Option<Fault> {
     let single = sources.seen.rulings.single();
     let each: Vec<_> = single.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();

@@ -1,4 +1,4 @@
-//! Given how the steps stand and what is seen: what each check says.
+//! Tests of the health check results for given step states and observations.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A node on which nothing was looked at.
+    /// Creates a node on which no step has been checked.
     fn new() -> Self {
         let text = "{forest_id: grove, node_id: grove-node-1, share: {source: //h/s, username: u}}";
         let now = Instant::now();
@@ -41,7 +41,7 @@ impl Bench {
         }
     }
 
-    /// One whose engine runs and answers, and whose steps stand but for these.
+    /// Creates a node with a healthy engine, on which all steps except those in `ill` are in sync.
     fn well_but(ill: &[(StepName, Reason)]) -> Self {
         let mut bench = Self::new();
         bench.engine.phase = ChildPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
@@ -60,7 +60,7 @@ impl Bench {
         bench
     }
 
-    /// Every step is looked at; these cannot be put right.
+    /// Runs a pass in which the steps in `ill` fail and all others are in sync.
     fn look(&mut self, ill: &[(StepName, Reason)]) {
         let mut actions = self.machine.step(Event::PassDue, self.now, 0.0);
         while let Some(Action::Look(step)) = actions.pop() {
@@ -104,7 +104,7 @@ fn peer(tcp: bool, route: bool, sees: Option<&str>) -> Peer {
 }
 
 #[test]
-fn before_the_first_look_all_are_starting_and_a_node_that_is_well_passes() {
+fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
     for (name, found) in Bench::new().found().iter() {
         let silent = name == CheckName::NatsServer || name == CheckName::NatsJetstream;
         assert!(silent || found.reason == Some(Reason::Starting), "{name}: {found:?}");
@@ -115,7 +115,7 @@ fn before_the_first_look_all_are_starting_and_a_node_that_is_well_passes() {
 }
 
 #[test]
-fn of_an_engine_that_does_not_run_the_nearest_cause_is_said() {
+fn engine_check_reports_the_most_direct_cause() {
     let causes = [
         (StepName::DataDir, Reason::DataDir),
         (StepName::Binaries, Reason::EngineMissing),
@@ -140,7 +140,7 @@ fn of_an_engine_that_does_not_run_the_nearest_cause_is_said() {
 }
 
 #[test]
-fn jetstream_without_a_leader_warns_and_too_few_members_are_named_once_it_had_its_time() {
+fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
     let mut bench = Bench::well_but(&[]);
     let observation = bench.observation.as_mut().unwrap();
     let jsz = observation.engine.as_mut().unwrap().jsz.as_mut().unwrap();
@@ -153,7 +153,7 @@ fn jetstream_without_a_leader_warns_and_too_few_members_are_named_once_it_had_it
 }
 
 #[test]
-fn a_group_tells_whom_it_does_not_count_and_whom_it_has_lost() {
+fn jetstream_check_reports_missing_membership_and_members_that_are_not_current() {
     let mut bench = Bench::well_but(&[]);
     let mut group = |members: &[(&str, bool)]| {
         let member = |(name, current): &(&str, bool)| Member { name: (*name).to_owned(), current: *current };
@@ -172,7 +172,7 @@ fn a_group_tells_whom_it_does_not_count_and_whom_it_has_lost() {
 }
 
 #[test]
-fn of_peers_the_worst_is_said() {
+fn peers_check_reports_the_most_severe_problem() {
     let cases = [
         (vec![peer(true, true, None)], None),
         (vec![peer(true, true, None), peer(true, false, None)], Some(Reason::PeerNoRoute)),
@@ -192,7 +192,7 @@ fn of_peers_the_worst_is_said() {
 }
 
 #[test]
-fn what_a_step_holds_back_is_said_by_the_cause() {
+fn checks_report_the_fault_of_the_underlying_step() {
     let mut bench = Bench::well_but(&[(StepName::Share, Reason::ShareUnreachable)]);
     assert_eq!(bench.says(CheckName::ShareMounted), (Status::Warn, Some(Reason::ShareUnreachable)));
     assert_eq!(bench.says(CheckName::RegistryEntry), (Status::Warn, Some(Reason::ShareUnreachable)));

@@ -1,4 +1,4 @@
-//! The driver's watch over children that live and are of no use: it gathers what [`crate::driver::vigil`] judges by.
+//! Collects the inputs from which [`crate::driver::vigil`] detects child processes that are running but hung.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,8 +16,8 @@ use crate::settings::EngineKind;
 use crate::state::requests;
 
 impl Driver {
-    /// How much room is there, and has a command left word of something? One look at a time, for a disk may hang: `false`
-    /// if the last one has not ended.
+    /// Starts a background check of the free disk space and the request files. Only one runs at a time, because a disk
+    /// may hang. Returns `false` if the previous one is still running.
     pub(super) fn look_at_disks(&mut self) -> bool {
         if std::mem::replace(&mut self.disks_are_seen, true) {
             return false;
@@ -34,7 +34,8 @@ impl Driver {
         true
     }
 
-    /// `mute`: neither the store nor the log takes another byte, so that no line tells which writes fail.
+    /// Handles the result of a disk check. `mute` means that the store and the log are both on a full disk, so failed
+    /// writes are not logged.
     pub(super) fn disks_seen(&mut self, engine: Room, witness: Room, mute: bool) {
         self.disks_are_seen = false;
         let now = Instant::now();
@@ -48,7 +49,7 @@ impl Driver {
         self.judge();
     }
 
-    /// Takes in which processes run, and what their logs say.
+    /// Passes the current pids and log tails of the engine and the witness to their watchdogs.
     pub(super) fn heed_children(&mut self) {
         let (engine, witness) = (self.engine.borrow().clone(), self.witness.borrow().clone());
         let (kind, now) = (self.running_kind(), Instant::now());
@@ -71,7 +72,7 @@ impl Driver {
         self.judge();
     }
 
-    /// What a step is to act on, it gets to see at once.
+    /// Evaluates the watchdogs and starts a pass immediately if their result has changed.
     fn judge(&mut self) {
         let now = Instant::now();
         let found = (self.engine_vigil.ailment(now), self.witness_vigil.ailment(now));
@@ -79,7 +80,7 @@ impl Driver {
         if found == known {
             return;
         }
-        // Of the engine a check tells.
+        // Only the witness is logged here, because a health check reports a hung engine.
         if let Some(ailing) = found.1 {
             let fault = ailing.fault(self.settings.hung_after);
             tracing::warn!(reason = fault.reason.code(), pid = ailing.pid, "the witness: {fault}");
@@ -88,7 +89,8 @@ impl Driver {
         self.pass_at_once();
     }
 
-    /// What the running engine complains of; a full disk may have silenced it.
+    /// Returns the running engine's current error. It also reports a full disk that may have kept the engine from
+    /// logging.
     pub(super) fn complaint(&self) -> Option<Fault> {
         let said = self.complaints.fault(Instant::now()).cloned();
         said.or_else(|| {

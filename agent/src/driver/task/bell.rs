@@ -1,5 +1,5 @@
-//! Rings when a file is put into state_dir, where commands leave word for the agent. A hint alone: without it the next beat
-//! finds the same, a second later at most.
+//! Watches `state_dir` with inotify for the request files that commands write for the agent. This is only an
+//! optimization, because the next heartbeat finds them within a second.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,7 +12,7 @@ use tokio::io::unix::AsyncFd;
 pub(super) struct Bell(Option<AsyncFd<OwnedFd>>);
 
 impl Bell {
-    /// One that cannot be hung, for the user has too many of them, never rings.
+    /// Starts watching `dir`. If that fails, for example at the user's inotify limit, the watch never fires.
     #[expect(deprecated, reason = "its successor is unsafe; an OwnedFd keeps what that one asks for")]
     pub(super) fn at(dir: &Path) -> Self {
         let hang = || -> io::Result<_> {
@@ -23,7 +23,7 @@ impl Bell {
         Self(hang().inspect_err(|err| tracing::debug!(dir = %dir.display(), %err, "not watched")).ok())
     }
 
-    /// `None`: it never will. Cancel safe.
+    /// Waits until a file is renamed into the directory. Returns `None` if the watch does not work. Cancel safe.
     pub(super) async fn rings(&self) -> Option<()> {
         let read = |watcher: &OwnedFd| Ok(rustix::io::read(watcher, &mut [0; 4096])?);
         self.0.as_ref()?.async_io(Interest::READABLE, read).await.ok().map(drop)
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_rings_once_for_what_is_put_there() {
+    async fn watch_fires_once_per_file_and_never_for_a_missing_directory() {
         let dir = tempfile::tempdir().unwrap();
         let bell = Bell::at(dir.path());
         crate::files::put(&dir.path().join("leave.json"), b"{}", 0o600).unwrap();

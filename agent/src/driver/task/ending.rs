@@ -1,4 +1,4 @@
-//! How the driver ends: with its children, or for a newer agent that takes them over.
+//! Shutdown of the reconciler: it either stops the child processes or leaves them running for a new agent to adopt.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::node::NO_RELOAD;
 use crate::signals::Request;
 
 impl Driver {
-    /// In the background: the newer agent may take its time, and a stop comes first.
+    /// Starts the reload check in the background, because the new binary may be slow and a stop request takes priority.
     pub(super) fn check_reload(&mut self) {
         let check = (self.reload_allowed)();
         self.jobs.push(Box::pin(async move { Done::ReloadChecked(check.await) }));
@@ -25,7 +25,7 @@ impl Driver {
             Ok(()) => Some(Ending::Reload),
             Err(why) => {
                 let refusal = format!("{NO_RELOAD}: {why}; this agent goes on as it was");
-                // `systemctl reload` has long ended well.
+                // Record an event, because `systemctl reload` has already returned success.
                 self.publisher.event("reload", &refusal);
                 tracing::error!("{refusal}");
                 None
@@ -33,7 +33,7 @@ impl Driver {
         }
     }
 
-    /// Ends the children or lets go of them, and goes on saying how they are until that is done.
+    /// Stops the child processes or detaches from them, and keeps publishing their state until that is done.
     pub(super) async fn end(mut self, ending: Ending) -> Ending {
         let (step, message) = match ending {
             Ending::Stop => {

@@ -1,4 +1,4 @@
-//! The driver follows what the engine's process is, on a node where NimsForest and a nats-server take turns.
+//! Tracks which kind of engine process is running on a node that alternates between NimsForest and a standby server.
 
 use std::time::Instant;
 
@@ -11,12 +11,12 @@ use crate::node::{Observation, Said};
 use crate::settings::EngineKind;
 
 impl Driver {
-    /// What runs now, or ran last.
+    /// Returns the kind of the running engine, or of the last one that ran.
     pub(super) fn running_kind(&self) -> EngineKind {
         self.seen.runs.map_or(self.settings.engine.kind, |(_, kind)| kind)
     }
 
-    /// The engine's process, while nobody knows whether it is NimsForest or the server in its place.
+    /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
     pub(super) fn of_unknown_kind(&self) -> Option<u32> {
         self.seen.engine.pid.filter(|pid| self.seen.runs.is_none_or(|(known, _)| known != *pid))
     }
@@ -31,7 +31,7 @@ impl Driver {
         }
         let own = pid.filter(|pid| self.seen.runs == Some((*pid, EngineKind::Nimsforest)));
         if let Some(gone) = status.ended_once.filter(|gone| !self.seen.lives.knows(*gone)) {
-            // One that ends at once has come and gone between two looks.
+            // A process that exits immediately can start and exit between two status updates.
             self.seen.lives.lives(gone, Said::default(), now);
         }
         let before = self.seen.lives.clone();
@@ -43,12 +43,13 @@ impl Driver {
             self.seen.lives.lives(pid, Said::of(&status.telling, status.adopted), now);
         }
         if self.seen.lives != before {
-            // The prober asks whom it is told of.
+            // The prober takes the process to probe from the observed state.
             self.targets.send_replace(self.seen.clone());
         }
     }
 
-    /// Is the engine well, and NimsForest where it is to run?
+    /// Records the result of the NimsForest API probe. Returns whether the engine is healthy and, on the active node,
+    /// NimsForest works too.
     pub(super) fn heed_application(&mut self, observation: &Observation) -> bool {
         let now = Instant::now();
         if let Some((pid, answer)) = observation.pid.zip(observation.application.clone()) {
@@ -61,7 +62,7 @@ impl Driver {
     }
 }
 
-/// What NimsForest's process ended of, by its last words.
+/// Diagnoses NimsForest's last exit from its exit status and final log lines.
 fn last_end(status: &ChildStatus) -> Fault {
     diagnose(&Evidence {
         kind: EngineKind::Nimsforest,

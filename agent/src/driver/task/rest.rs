@@ -1,5 +1,4 @@
-//! When the driver looks at its node: at once where something happens, else by the clock, and that more seldom in a node in
-//! which nothing has happened for long.
+//! Schedules reconcile passes: immediately after an event, otherwise on a timer that slows down while the node is idle.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,11 +12,11 @@ use crate::node::Fact;
 use crate::state::Requests;
 use crate::steps::{Look, Looked, StepName};
 
-/// A share on which nothing seems to change is read all the same after so long.
+/// Maximum time between reads of the share, even if no change is detected.
 const REREAD: Duration = Duration::from_secs(60);
 
 impl Driver {
-    /// Something happened.
+    /// Starts a full pass immediately and ends the idle period.
     pub(super) fn pass_at_once(&mut self) {
         self.calm.ends(Instant::now());
         self.tell_rest(false);
@@ -25,7 +24,7 @@ impl Driver {
         self.feed(Event::PassDue);
     }
 
-    /// Once every `poll_interval`. Tells whether a pass was due.
+    /// Handles a `poll_interval` tick. Returns whether a pass was due.
     pub(super) fn pass_by_the_clock(&mut self) -> bool {
         let now = Instant::now();
         if self.machine.current().is_some() || self.seen.engine.pid.is_none() {
@@ -44,8 +43,9 @@ impl Driver {
         is_due
     }
 
-    /// Each question to a share goes over the network, from every node, for life. Who follows it tells of changes, and of a
-    /// share that answers no more.
+    /// Returns whether this pass may skip reading the share. Every read is a network request, made by every node for as
+    /// long as it runs. Skipping is safe while the registry watcher works, because it detects changes and an
+    /// unresponsive share.
     fn may_spare_share(&self, now: Instant) -> bool {
         let is_calm = self.seen.at_rest && self.seen.corrupt_copies.is_empty();
         self.settings.share.is_some()
@@ -54,7 +54,7 @@ impl Driver {
             && self.changes.are_heard(now)
     }
 
-    /// What a look at this step would find, where the share is spared it.
+    /// Returns the cached check result of a step that reads the share, if this pass skips the share.
     pub(super) fn unchanged(&self, name: StepName) -> Option<Looked> {
         let record = self.machine.record(name).filter(|_| self.spares_share)?;
         let Standing::Stands(detail) = &record.standing else { return None };
@@ -75,14 +75,15 @@ impl Driver {
         Some(Looked::with(Ok(Look::Stands(detail.clone())), facts))
     }
 
-    /// The prober rests too, then.
+    /// Publishes the idle state, so that the prober slows down too.
     fn tell_rest(&mut self, at_rest: bool) {
         if std::mem::replace(&mut self.seen.at_rest, at_rest) != at_rest {
             self.targets.send_replace(self.seen.clone());
         }
     }
 
-    /// What a command has left word of is begun at once, and a store that went is missed at once.
+    /// Starts a pass immediately if a request file has changed, or the store directory has disappeared or been
+    /// replaced.
     pub(super) fn heed_requests(&mut self, asked: Requests) {
         if std::mem::replace(&mut self.asked, asked) != asked {
             self.pass_at_once();

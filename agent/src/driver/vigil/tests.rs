@@ -1,4 +1,4 @@
-//! The vigil over one process, and over a disk that goes on failing.
+//! Watchdog tests, for a single process and for a disk that keeps failing.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ fn signs(sound: Sound) -> Signs {
     Signs { sound, jetstream: (sound == Sound::Heard).then_some(true) }
 }
 
-/// Over a process that began under the eyes of the agent, and has answered once.
+/// Returns a watchdog for a process that this agent started and that has responded once.
 fn watched(limit: Duration, at: Instant) -> Vigil {
     let mut vigil = Vigil::new(limit);
     vigil.of(Some(PID), false);
@@ -24,7 +24,7 @@ fn watched(limit: Duration, at: Instant) -> Vigil {
     vigil
 }
 
-/// What is wrong after `looks` looks of this kind, one each `pause`.
+/// Records a series of probes with the result `seen`, `pause` apart, and returns the kind of hang detected.
 fn after(vigil: &mut Vigil, from: Instant, looks: u32, pause: Duration, seen: Signs) -> Option<Illness> {
     for look in 1..=looks {
         vigil.look(PID, seen, from + pause * look);
@@ -33,13 +33,13 @@ fn after(vigil: &mut Vigil, from: Instant, looks: u32, pause: Duration, seen: Si
 }
 
 #[test]
-fn one_that_lives_and_says_nothing_for_a_minute_is_silent() {
+fn process_is_hung_after_a_minute_without_a_response() {
     let start = Instant::now();
     for sound in [Sound::Mute, Sound::Refused] {
         let mut vigil = watched(LIMIT, start);
         assert_eq!(after(&mut vigil, start, 12, secs(5), signs(sound)), None, "55 s");
         assert_eq!(after(&mut vigil, start + secs(60), 1, secs(5), signs(sound)), Some(Illness::Silent));
-        // Another process has said nothing yet.
+        // A new process starts with no failed probes.
         vigil.of(Some(PID + 1), false);
         assert_eq!(vigil.ailment(start + secs(65)), None);
     }
@@ -48,11 +48,11 @@ fn one_that_lives_and_says_nothing_for_a_minute_is_silent() {
 }
 
 #[test]
-fn nobody_is_silent_for_a_firewall_a_start_or_another_port() {
+fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
     let start = Instant::now();
     let mut vigil = watched(LIMIT, start);
     assert_eq!(after(&mut vigil, start, 10_000, secs(5), signs(Sound::Cut)), None);
-    // It never answered: it starts, or listens elsewhere.
+    // The process has never responded, so it is starting or listens on another port.
     for (sound, adopted, looks) in
         [(Sound::Refused, false, 10_000), (Sound::Refused, true, 10_000), (Sound::Mute, false, 100)]
     {
@@ -61,7 +61,7 @@ fn nobody_is_silent_for_a_firewall_a_start_or_another_port() {
         vigil.room(Room::Enough, start);
         assert_eq!(after(&mut vigil, start, looks, secs(5), signs(sound)), None, "{sound:?}");
     }
-    // It reads its store: its monitoring port answers, and JetStream is not there yet.
+    // The server is loading its store. The monitoring port responds, but JetStream is not available yet.
     let mut vigil = Vigil::new(LIMIT);
     vigil.of(Some(PID), false);
     vigil.room(Room::Enough, start);
@@ -70,7 +70,7 @@ fn nobody_is_silent_for_a_firewall_a_start_or_another_port() {
 }
 
 #[test]
-fn a_store_that_failed_is_begun_anew_once_there_is_room() {
+fn store_failure_triggers_a_restart_once_the_disk_has_space() {
     let start = Instant::now();
     let mut vigil = Vigil::new(LIMIT);
     vigil.read(Some("of the process before"), start);
@@ -92,7 +92,7 @@ fn a_store_that_failed_is_begun_anew_once_there_is_room() {
 }
 
 #[test]
-fn one_that_stays_deaf_to_its_leader_is_begun_anew_twice_and_no_more() {
+fn server_that_cannot_reach_its_leader_is_restarted_at_most_twice() {
     let mut now = Instant::now();
     let mut vigil = watched(LIMIT, now);
     let mut renewed = 0;
@@ -100,7 +100,7 @@ fn one_that_stays_deaf_to_its_leader_is_begun_anew_twice_and_no_more() {
         now += secs(5);
         let pid = PID + renewed;
         vigil.look(pid, signs(Sound::Heard), now);
-        // Whoever does not hear for a moment is waited for.
+        // A brief failure is tolerated.
         vigil.hears(pid, look < 20 && look % 4 == 0, now);
         if let Some(ailing) = vigil.ailment(now) {
             assert!(look >= 28 && ailing.illness == Illness::Deaf, "{look}: {ailing:?}");
@@ -112,7 +112,7 @@ fn one_that_stays_deaf_to_its_leader_is_begun_anew_twice_and_no_more() {
 }
 
 #[test]
-fn one_that_becomes_deaf_when_it_is_young_is_waited_for_less_long() {
+fn unreachable_leader_timeout_is_shorter_for_a_newly_started_server() {
     let found = |from: u64| {
         let begun = Instant::now();
         let mut vigil = watched(LIMIT, begun);
@@ -128,7 +128,7 @@ fn one_that_becomes_deaf_when_it_is_young_is_waited_for_less_long() {
 }
 
 #[test]
-fn what_stood_in_the_log_before_the_agent_began_is_no_news() {
+fn log_errors_from_before_the_agent_started_are_ignored() {
     let start = Instant::now();
     let mut vigil = Vigil::new(LIMIT);
     vigil.of(Some(PID), true);
@@ -141,7 +141,7 @@ fn what_stood_in_the_log_before_the_agent_began_is_no_news() {
 }
 
 #[test]
-fn a_disk_that_is_ill_itself_is_not_begun_on_for_ever() {
+fn faulty_disk_causes_a_limited_number_of_restarts() {
     let start = Instant::now();
     let mut vigil = Vigil::new(LIMIT);
     vigil.room(Room::Enough, start);
@@ -156,7 +156,7 @@ fn a_disk_that_is_ill_itself_is_not_begun_on_for_ever() {
 }
 
 #[test]
-fn jetstream_that_was_there_and_is_gone_tells_of_the_disk_where_no_line_does() {
+fn lost_jetstream_is_detected_without_a_log_line() {
     let start = Instant::now();
     let gone = Signs { sound: Sound::Heard, jetstream: Some(false) };
     let mut vigil = watched(LIMIT, start);
@@ -165,13 +165,13 @@ fn jetstream_that_was_there_and_is_gone_tells_of_the_disk_where_no_line_does() {
     assert!(vigil.is_stuck_on_full_disk());
     vigil.room(Room::Enough, start + secs(60));
     assert_eq!(vigil.ailment(start + secs(70)).unwrap().illness, Illness::JetStreamGone);
-    // Nobody saw it full: then it takes long.
+    // If the disk was never seen full, the long timeout applies.
     let mut vigil = watched(LIMIT, start);
     assert_eq!(after(&mut vigil, start, 60, secs(5), gone), None);
     assert_eq!(after(&mut vigil, start + secs(300), 2, secs(5), gone), Some(Illness::JetStreamGone));
 }
 
-/// A look, and how long it came after the one before it.
+/// Generates probe results, each with the seconds since the previous probe.
 fn looks() -> impl Strategy<Value = Vec<(Sound, u64)>> {
     let sound = prop_oneof![
         1 => Just(Sound::Heard),
@@ -179,16 +179,16 @@ fn looks() -> impl Strategy<Value = Vec<(Sound, u64)>> {
         4 => Just(Sound::Cut),
         20 => Just(Sound::Mute),
     ];
-    // A machine may sleep for days.
+    // A host may be suspended for days.
     let gap = prop_oneof![20 => 0u64..12, 1 => 0u64..1_000_000];
     proptest::collection::vec((sound, gap), 1..80)
 }
 
 proptest! {
-    /// Whatever the clock does: silent is only who has answered none of many looks, whose gaps make up the limit though
-    /// each counts for no more than a look may last.
+    /// However the clock jumps, a process is hung only after at least five consecutive failed probes whose gaps add up
+    /// to the limit. Each gap counts for at most the maximum duration of a probe.
     #[test]
-    fn a_machine_that_slept_makes_nobody_silent(looks in looks()) {
+    fn suspended_host_does_not_trigger_the_watchdog(looks in looks()) {
         let (mut at, limit) = (Instant::now(), secs(60));
         let mut vigil = watched(limit, at);
         let mut silent: Vec<u64> = Vec::new();
@@ -202,9 +202,9 @@ proptest! {
         }
     }
 
-    /// A disk that fails again as soon as a server writes costs few restarts, not one a minute.
+    /// A disk that fails again on every write causes a few dozen restarts a day at most, not one a minute.
     #[test]
-    fn a_disk_that_goes_on_failing_costs_few_restarts(pause in 1u64..30) {
+    fn restarts_back_off_while_the_disk_keeps_failing(pause in 1u64..30) {
         let start = Instant::now();
         let mut vigil = Vigil::new(LIMIT);
         let (mut pid, mut restarts) = (PID, 0);

@@ -1,7 +1,7 @@
-//! Why an engine ended, told from how it ended and from its last lines. Pure.
+//! Determines why an engine exited from its exit status and log tail. This module does no I/O.
 //!
-//! Only the lines of the last run count. Of these the most telling one is quoted, never a whole log; what no rule
-//! knows is said as it is: the exit, and the last line that complains.
+//! Only lines from the last run are considered, and only the most informative one is quoted. If no rule matches, the
+//! fault reports the exit status and the last error line.
 
 mod notice;
 
@@ -16,33 +16,33 @@ use crate::settings::EngineKind;
 
 pub use notice::{hear, notice};
 
-/// The longest quotation from a log, in characters.
+/// Maximum length of a quoted log line, in characters.
 const QUOTE: usize = 300;
 
 /// Why a child could not be started at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnKind {
     Missing,
-    /// Its executable cannot be executed.
+    /// The binary cannot be executed.
     NotExecutable,
-    /// Anything else: no processes left, no working directory.
+    /// Any other cause, such as the process limit or a missing working directory.
     Other,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Evidence<'a> {
     pub kind: EngineKind,
-    /// How; `None` while it has not ended.
+    /// Exit status, or `None` if the process has not exited.
     pub exit: Option<&'a LastExit>,
-    /// Its last lines, oldest first.
+    /// Last lines of the log, oldest first.
     pub tail: &'a [String],
-    /// Why it was not started, with the supervisor's sentence.
+    /// Cause of a failed spawn, with the supervisor's message.
     pub spawn: Option<(SpawnKind, &'a str)>,
-    /// Who holds the port of [`taken_port`], if anybody was asked.
+    /// Owner of the port returned by [`taken_port`], if it was looked up.
     pub holder: Option<&'a Holder>,
 }
 
-/// The fault that explains `evidence`.
+/// Returns the fault that explains `evidence`.
 pub fn diagnose(evidence: &Evidence<'_>) -> Fault {
     if let Some((kind, sentence)) = evidence.spawn {
         let reason = match kind {
@@ -59,14 +59,15 @@ pub fn diagnose(evidence: &Evidence<'_>) -> Fault {
     known(evidence.kind, run, |_| true).map_or_else(|| unexplained(evidence, run), |(fault, _)| fault)
 }
 
-/// What a running engine complains of that its answers do not show: a full store serves on, and stores nothing.
-/// With the line that says so.
+/// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
+/// because a server with a full store keeps responding but stores nothing.
 pub fn trouble(kind: EngineKind, tail: &[String]) -> Option<(Fault, &str)> {
     let of_the_store = |reason| matches!(reason, Reason::EngineStore | Reason::StandaloneStore);
     known(kind, last_run(kind, tail), of_the_store)
 }
 
-/// The first rule for one of the `wanted` reasons that the run's lines match, and the latest line it matches.
+/// Finds the first rule with a `wanted` reason that matches a line of `run`. Returns its fault and the latest matching
+/// line.
 fn known(kind: EngineKind, run: &[String], wanted: impl Fn(Reason) -> bool) -> Option<(Fault, &str)> {
     RULES.iter().filter(|rule| wanted(rule.reason) && rule.kind.is_none_or(|of| of == kind)).find_map(
         |rule| {
@@ -77,8 +78,8 @@ fn known(kind: EngineKind, run: &[String], wanted: impl Fn(Reason) -> bool) -> O
     )
 }
 
-/// A rule: a line that begins with `start` and holds all of `parts` means `reason`. Rules stand in the order of
-/// how much they tell.
+/// A log pattern: a line that begins with `start` and contains all `parts` indicates `reason`. Rules are listed from
+/// most to least informative.
 struct Rule {
     kind: Option<EngineKind>,
     start: &'static str,
@@ -141,7 +142,7 @@ const RULES: &[Rule] = &[
         Reason::StandaloneStore,
         "the store was written by a standalone server",
     ),
-    // It is disabled, too, in a server that is taken out of its group.
+    // "DISABLED" alone is not enough, because a peer-remove also disables JetStream.
     any(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream gave up its store"),
     any(&["Critical write error"], Reason::EngineStore, "the store cannot be written"),
     any(&[": input/output error"], Reason::EngineStore, "the store's disk fails"),
@@ -159,21 +160,21 @@ const RULES: &[Rule] = &[
 const LISTEN: &str = "the engine cannot listen where it is told to";
 const NO_ROUTE: &str = "NimsForest reached no peer at the cluster port";
 
-/// The lines since the engine was started the last time, or all where the start has scrolled away.
+/// Returns the lines since the engine's last start, or all lines if the start is no longer in the tail.
 fn last_run(kind: EngineKind, tail: &[String]) -> &[String] {
     let last = |mark: &str| tail.iter().rposition(|line| line.contains(mark));
     let own = last("Starting NimsForest").filter(|_| kind == EngineKind::Nimsforest);
-    // NimsForest's own start comes before that of the server inside.
+    // NimsForest logs its own start before that of its embedded server.
     match own.or_else(|| last("[INF] Starting nats-server")) {
         Some(start) => &tail[start..],
         None => tail,
     }
 }
 
-/// An address that the engine could not have because it is taken.
+/// An address that the engine could not bind because it is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Taken {
-    /// Its host, where the log names one.
+    /// The IP address, if the log names one.
     pub ip: Option<IpAddr>,
     pub port: u16,
 }
@@ -189,9 +190,9 @@ impl Taken {
     }
 }
 
-/// The address that the engine's last run found taken; who holds it, [`crate::engine::ports::holder`] tells.
+/// Returns the address that the engine's last run found in use. [`crate::engine::ports::holder`] finds its owner.
 pub fn taken_port(tail: &[String]) -> Option<Taken> {
-    // Whoever it was: the last one that found an address taken says so at its end.
+    // This works for both engine kinds, because the bind error follows the server's start line in either case.
     taken_in(last_run(EngineKind::NatsServer, tail))
 }
 
@@ -204,7 +205,7 @@ fn taken_in(run: &[String]) -> Option<Taken> {
     })
 }
 
-/// What a server says of whoever only looks whether its cluster port answers, as agents do.
+/// Error that a server logs when an agent probes its cluster port. It is harmless.
 const KNOCK: &str = "TLS route handshake error: EOF";
 
 fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
@@ -226,7 +227,7 @@ fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
     let telling =
         run.iter().rev().find(complains).or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
     let message = match telling {
-        // It did not see its end come.
+        // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
         Some(line) if is_killed && !complains(&line) => ended.clone(),
         Some(line) => format!("{ended}; it said {}", quote(line)),
         None => format!("{ended}, and said nothing"),
@@ -234,7 +235,8 @@ fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
     Fault::new(Reason::EngineExited, message).withhold(ended)
 }
 
-/// A log line without its stamp, in quotation marks, cut and with control characters escaped.
+/// Formats a log line for quoting: removes the timestamp, truncates it, escapes control characters and adds quotation
+/// marks.
 fn quote(line: &str) -> String {
     let said = ["[FTL] ", "[ERR] ", "[WRN] ", "[INF] "]
         .iter()

@@ -1,4 +1,5 @@
-//! What NimsForest or a server says once, and means for as long as it runs. Pure.
+//! Recognizes log lines that NimsForest or a server prints once but that apply for the whole run. This module does no
+//! I/O.
 
 use forest_core::reason::Reason;
 
@@ -6,12 +7,12 @@ use super::quote;
 use crate::child::Heard;
 use crate::fault::Fault;
 
-/// Before what it goes on in spite of.
+/// Prefix with which NimsForest marks non-fatal errors.
 const WARNING: &str = "⚠\u{fe0f}";
 const STARTS: [&str; 2] = ["Starting NimsForest", "[INF] Starting nats-server"];
 const TELLING: [&str; 3] = [WARNING, "NimsForest is fully operational", "Management API at "];
 
-/// What a line of a server's log is to its life.
+/// Classifies a log line as the start of a run, as relevant for the whole run, or as transient.
 pub fn hear(line: &str) -> Heard {
     let holds_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
     if holds_any(&STARTS) {
@@ -23,7 +24,7 @@ pub fn hear(line: &str) -> Heard {
     }
 }
 
-/// What is wrong with a NimsForest that runs, by the `telling` lines of its run; the worse first.
+/// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
 pub fn notice(telling: &[String]) -> Option<Fault> {
     let said = |parts: &[&str]| {
         telling.iter().find(|line| line.contains(WARNING) && parts.iter().any(|part| line.contains(part)))
@@ -50,7 +51,7 @@ mod tests {
     const RUNTIME: &str = "2026/12/17 20:00:01 ⚠️  Failed to start runtime forest: failed to start tree chat: context deadline exceeded";
 
     #[test]
-    fn the_worse_is_said_in_its_own_words() {
+    fn most_severe_warning_is_reported_with_its_log_line() {
         let told = |lines: &[&str]| notice(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
         assert_eq!(told(&["🌲 Starting NimsForest...", "🌲 NimsForest is fully operational!"]), None);
         let fault = told(&[KEY]).unwrap();
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_start_are_told_from_others() {
+    fn log_lines_are_classified_as_start_retained_or_transient() {
         assert_eq!(hear("🌲 Starting NimsForest..."), Heard::Start);
         assert_eq!(hear("[7] 2026/11/22 21:09:51.320897 [INF] Starting nats-server"), Heard::Start);
         assert_eq!([KEY, RUNTIME].map(hear), [Heard::Telling; 2]);

@@ -1,4 +1,4 @@
-//! The lines are those of real nats-servers, provoked; NimsForest's as it prints them.
+//! Diagnosis tests. The nats-server lines were captured from real failures, and the NimsForest lines match its output.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn forest(line: &str) -> Fault {
 }
 
 #[test]
-fn a_taken_port_is_named_with_its_address() {
+fn port_in_use_is_reported_with_its_address() {
     for (line, ip, port) in [
         (
             r#"[FTL] Error listening on port: 127.0.0.1:14333, "listen tcp 127.0.0.1:14333: bind: address already in use""#,
@@ -50,7 +50,7 @@ fn a_taken_port_is_named_with_its_address() {
 }
 
 #[test]
-fn the_holder_of_a_taken_port_is_told() {
+fn port_in_use_is_reported_with_its_owner() {
     let holder = Holder::Process { pid: 123, name: "nginx".to_owned() };
     let fault = diagnose(&Evidence {
         kind: EngineKind::NatsServer,
@@ -100,7 +100,7 @@ fn each_known_line_has_its_reason_and_is_quoted() {
 }
 
 #[test]
-fn a_full_store_is_seen_while_the_engine_runs() {
+fn full_store_is_detected_while_the_engine_runs() {
     let full = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
                 write /srv/js/jetstream/$G/streams/S/msgs/1.blk: no space left on device";
     let lines = tail(&[START, full, "[INF] something else"]);
@@ -122,7 +122,7 @@ fn the_first_line_of_a_go_panic_is_quoted() {
 }
 
 #[test]
-fn a_refused_configuration_stands_without_a_start_line() {
+fn rejected_config_is_diagnosed_without_a_start_line() {
     let refused = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
     let fault = fault_of(EngineKind::NatsServer, &[refused, ""]);
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
@@ -130,7 +130,7 @@ fn a_refused_configuration_stands_without_a_start_line() {
 }
 
 #[test]
-fn nimsforests_faults_have_reasons_of_their_own() {
+fn nimsforest_errors_have_their_own_reason_codes() {
     for (reason, line) in [
         (
             Reason::NimsforestWorkQueue,
@@ -171,7 +171,7 @@ fn nimsforests_faults_have_reasons_of_their_own() {
 }
 
 #[test]
-fn a_taken_port_explains_more_than_the_timeout_that_follows() {
+fn port_in_use_takes_precedence_over_the_resulting_timeout() {
     let fault = fault_of(
         EngineKind::Nimsforest,
         &[
@@ -185,7 +185,7 @@ fn a_taken_port_explains_more_than_the_timeout_that_follows() {
 }
 
 #[test]
-fn an_earlier_run_is_not_the_cause() {
+fn errors_from_a_previous_run_are_ignored() {
     let fault = fault_of(
         EngineKind::NatsServer,
         &[
@@ -199,7 +199,7 @@ fn an_earlier_run_is_not_the_cause() {
 }
 
 #[test]
-fn what_no_rule_knows_is_said_with_the_exit_and_the_line_that_complains() {
+fn unknown_failure_reports_the_exit_status_and_last_error_line() {
     let fault = fault_of(EngineKind::Nimsforest, &["❌ something new", "goodbye\u{1b}[0m"]);
     assert_eq!(fault.reason, Reason::EngineExited);
     assert_eq!(fault.message, "nimsforest ended with exit code 1; it said \"❌ something new\"");
@@ -211,7 +211,7 @@ fn what_no_rule_knows_is_said_with_the_exit_and_the_line_that_complains() {
 }
 
 #[test]
-fn a_kill_and_a_failed_spawn_are_said() {
+fn sigkill_and_failed_spawn_are_reported() {
     let mut evidence = Evidence {
         kind: EngineKind::NatsServer,
         exit: None,
@@ -227,7 +227,7 @@ fn a_kill_and_a_failed_spawn_are_said() {
 }
 
 #[test]
-fn long_lines_are_cut() {
+fn long_lines_are_truncated() {
     let fault = fault_of(EngineKind::NatsServer, &[&"x".repeat(5000)]);
     assert!(fault.message.chars().count() < QUOTE + 80, "{}", fault.message.len());
 }

@@ -1,5 +1,5 @@
-//! Fetching an executable: streamed beside its place, hashed on the way, and put there only when its sha256 is
-//! the configured one. Whatever fails leaves nothing behind, and what stood there before.
+//! Downloads a binary. It is hashed while it streams to a temporary file, and is moved into place only if its SHA-256
+//! matches the configured one. A failure leaves no partial file and keeps the existing binary.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -16,16 +16,16 @@ use crate::fault::{Fault, chain};
 use crate::files::{self, FileError, Pending};
 use crate::settings::Download;
 
-/// Bounds of one download.
+/// Size limit and timeouts of a download.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// The most bytes that are taken.
+    /// Maximum size in bytes.
     pub size: u64,
-    /// For the connection.
+    /// Timeout for connecting.
     pub connect: Duration,
-    /// Between two pieces.
+    /// Maximum time between two chunks.
     pub stall: Duration,
-    /// For the whole.
+    /// Timeout for the whole download.
     pub total: Duration,
 }
 
@@ -40,18 +40,18 @@ impl Default for Bounds {
     }
 }
 
-/// Fetches an http or https URL to `target`, mode 0755. Cancel safe: dropped, nothing remains.
+/// Downloads an http or https URL to `target` with mode 0755. Cancel safe: dropping the future leaves no partial file.
 ///
 /// # Errors
-/// [`Reason::DownloadSha256`] where another file came, [`Reason::DownloadFailed`] for everything else.
+/// Fails with [`Reason::DownloadSha256`] if the digest does not match, and with [`Reason::DownloadFailed`] otherwise.
 pub async fn fetch_http(download: &Download, target: &Path, bounds: Bounds) -> Result<(), Fault> {
     let response = request(&download.url, bounds).await?;
     let expected = response.content_length().unwrap_or(0);
     if expected > bounds.size {
         return Err(too_large(&download.url, bounds.size));
     }
-    // The disk may stall: it is written to from a thread of its own, which sees the end of the channel without
-    // an end mark when this future is dropped, and then puts nothing in place.
+    // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an
+    // end marker and the thread discards the file.
     let (pieces, inbox) = mpsc::channel(16);
     let writer = {
         let (download, target) = (download.clone(), target.to_owned());
@@ -60,7 +60,7 @@ pub async fn fetch_http(download: &Download, target: &Path, bounds: Bounds) -> R
     let sent = send_pieces(response, &download.url, &pieces).await;
     drop(pieces);
     let written = writer.await.map_err(|err| failed(&download.url, format!("writing it: {err}")))?;
-    // A writer that gave up closes the channel; what it says is the cause.
+    // A failed writer closes the channel, so its error is the root cause.
     match (sent, written) {
         (_, Written::Failed(fault)) | (Err(fault), _) => Err(fault),
         (Ok(()), Written::Placed) => Ok(()),
@@ -68,8 +68,8 @@ pub async fn fetch_http(download: &Download, target: &Path, bounds: Bounds) -> R
     }
 }
 
-/// Copies `source`, opened from the file URL of `download`, to `target`, mode 0755. It blocks as `source` does: one
-/// from the share is read in the share's own lane.
+/// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
+/// blocks whenever `source` does, so a file on the share must be copied on the share's I/O worker.
 pub fn copy(source: &mut dyn Read, download: &Download, target: &Path, bounds: Bounds) -> Result<(), Fault> {
     let mut sink = Sink::create(download, target, bounds.size)?;
     let mut piece = vec![0; 64 << 10];
@@ -83,7 +83,7 @@ pub fn copy(source: &mut dyn Read, download: &Download, target: &Path, bounds: B
     }
 }
 
-/// The path of a file URL; `None` for every other URL.
+/// Returns the path of a file URL, or `None` for any other URL.
 pub fn file_path(url: &Url) -> Option<PathBuf> {
     (url.scheme() == "file").then(|| url.to_file_path().ok()).flatten()
 }
@@ -113,7 +113,7 @@ fn client(bounds: Bounds) -> Result<Client, reqwest::Error> {
         .build()
 }
 
-/// A part of the file, or `None` for its end.
+/// A chunk of the file, or `None` as the end marker.
 type Piece = Option<Vec<u8>>;
 
 async fn send_pieces(mut response: Response, url: &Url, pieces: &mpsc::Sender<Piece>) -> Result<(), Fault> {
@@ -129,7 +129,7 @@ async fn send_pieces(mut response: Response, url: &Url, pieces: &mpsc::Sender<Pi
 
 enum Written {
     Placed,
-    /// The end mark never came.
+    /// The channel closed without the end marker.
     Cut,
     Failed(Fault),
 }
@@ -148,7 +148,7 @@ fn write_pieces(mut inbox: mpsc::Receiver<Piece>, download: &Download, target: &
     write().unwrap_or_else(Written::Failed)
 }
 
-/// Where the bytes go: counted, hashed, written.
+/// Destination of a download. It enforces the size limit, hashes the data and writes it.
 struct Sink<'a> {
     download: &'a Download,
     pending: Pending,

@@ -1,4 +1,4 @@
-//! Against a server of a few lines that says exactly the bytes it is told to.
+//! Download tests against a minimal server that responds with fixed bytes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// Answers one request with `bytes` and closes; `http://user:secret@…/engine?token=secret`.
+/// Serves one request with `bytes` and closes the connection. Returns a URL with secrets in its user info and query.
 fn serve(bytes: Vec<u8>) -> Url {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -26,7 +26,7 @@ fn answer(status: &str, length: usize, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// What stands in the directory afterwards, by name.
+/// Temporary directory that holds the download target.
 struct Place {
     dir: tempfile::TempDir,
 }
@@ -55,7 +55,7 @@ impl Place {
 }
 
 #[test]
-fn a_bare_machine_has_no_directory_for_it_yet() {
+fn missing_parent_directories_are_created() {
     let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("source");
     fs::write(&source, "program").unwrap();
@@ -67,7 +67,7 @@ fn a_bare_machine_has_no_directory_for_it_yet() {
 }
 
 #[tokio::test]
-async fn a_good_file_is_put_in_place_executable() {
+async fn valid_download_is_installed_as_an_executable() {
     let place = Place::with_an_old_engine();
     let content = vec![7; 300_000];
     let url = serve(answer("200 OK", content.len(), &content));
@@ -79,7 +79,7 @@ async fn a_good_file_is_put_in_place_executable() {
 }
 
 #[tokio::test]
-async fn another_file_is_refused_with_both_digests() {
+async fn digest_mismatch_is_rejected_and_reports_both_digests() {
     let place = Place::with_an_old_engine();
     let fault =
         place.fetch(serve(answer("200 OK", 3, b"bad")), b"good", Bounds::default()).await.unwrap_err();
@@ -93,7 +93,7 @@ async fn another_file_is_refused_with_both_digests() {
 }
 
 #[tokio::test]
-async fn every_failure_leaves_what_stood_there() {
+async fn failed_download_keeps_the_existing_binary() {
     let small = Bounds { size: 100, ..Bounds::default() };
     let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nc8\r\n".to_vec();
     let endless = [chunked, vec![7; 200], b"\r\n0\r\n\r\n".to_vec()].concat();
@@ -125,7 +125,7 @@ async fn https_finds_a_crypto_provider() {
 }
 
 #[tokio::test]
-async fn a_server_that_falls_silent_is_given_up() {
+async fn download_times_out_when_the_server_stalls() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
     let place = Place::with_an_old_engine();

@@ -41,7 +41,7 @@ fn engine() -> Role<'static> {
 }
 
 #[test]
-fn the_whole_text() {
+fn engine_config_matches_the_snapshot() {
     let routes = ["[fd00::2]:6222".parse().unwrap(), "10.0.0.3:6222".parse().unwrap()];
     insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine(), &routes), @r#"
     # written by forest-agent; changes are overwritten
@@ -153,7 +153,7 @@ fn ingress_server_config_lists_each_user_with_its_permissions() {
 }
 
 #[test]
-fn beside_nimsforest_nobody_is_told_of_a_port_on_loopback() {
+fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
     let record = record();
     let render = |client: &str, ip: &str| {
         let cluster = Cluster {
@@ -176,12 +176,12 @@ fn beside_nimsforest_nobody_is_told_of_a_port_on_loopback() {
     let is_silent = |client, ip| render(client, ip).contains("no_advertise: true");
     assert!(is_silent("127.0.0.1:4222", "fd00::2"));
     assert!(!is_silent("0.0.0.0:4222", "fd00::2"));
-    // All nodes of a forest of this machine have addresses that its clients reach.
+    // In a local forest, clients can reach the loopback addresses of all nodes.
     assert!(!is_silent("127.1.2.3:4222", "127.1.2.3"));
 }
 
 #[test]
-fn a_server_with_a_door_reads_how_it_stands() {
+fn config_includes_the_client_gate_file_only_when_enabled() {
     let text = |has_door| {
         let role = Role::Engine { monitor: "[::]:8222".parse().unwrap(), takes_streams: true, has_door };
         render(Path::new("/x"), role, &[])
@@ -215,7 +215,7 @@ proptest! {
     }
 
     #[test]
-    fn no_path_changes_the_shape(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+    fn store_path_cannot_add_lines_to_the_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let text = render(Path::new(OsStr::from_bytes(&bytes)), engine(), &[]);
         prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine(), &[]).lines().count());
     }

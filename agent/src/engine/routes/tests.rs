@@ -9,7 +9,7 @@ use super::*;
 use crate::engine::nats_config::{Cluster, NatsConfig, Role};
 use crate::node::Limits;
 
-/// The records of two rotations, stage by stage.
+/// Returns the cluster record at each stage of two rotations.
 fn stages() -> Vec<Record> {
     let mut secrets = Secrets::empty().found(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
     let mut all = vec![secrets.record().unwrap().clone()];
@@ -43,7 +43,7 @@ fn config(record: &Record, renewed: bool, nodes: u8) -> Config {
     NatsConfig { name, role: Role::Witness, client, store_dir, limits, cluster: Some(cluster) }.render()
 }
 
-/// A server as it was measured: its list, and by which URL it knows each route.
+/// Model of nats-server's measured behaviour: the loaded config, and the URL that identifies each route.
 struct Model {
     loaded: Config,
     known_by: Vec<Route>,
@@ -56,7 +56,7 @@ impl Model {
         Self { loaded, known_by, closed: 0 }
     }
 
-    /// Reads `config`; routes are dialed that are new in the list.
+    /// Reloads `config`. Routes whose URL was removed are closed, and newly listed URLs are dialed.
     fn read(&mut self, config: &Config) {
         let (before, after) = (&self.loaded.routes, &config.routes);
         let new: Vec<&Route> = after.iter().filter(|route| !before.contains(route)).collect();
@@ -68,7 +68,7 @@ impl Model {
                 self.known_by.push(route.clone());
             }
         }
-        // To nodes that are gone there is to be none.
+        // Routes to removed nodes are expected to close.
         for lost in closed.iter().filter(|route| ends(config).contains(&route.to)) {
             self.closed += 1;
             assert!(
@@ -80,7 +80,7 @@ impl Model {
         self.loaded = config.clone();
     }
 
-    /// As the engine's step does.
+    /// Reloads if necessary, as the engine step does.
     fn tell(&mut self, planned: &Config, all_stand: bool) {
         if is_due(&self.loaded, planned, all_stand) {
             self.read(&passing(&self.loaded, planned, all_stand));
@@ -89,7 +89,7 @@ impl Model {
 }
 
 #[test]
-fn rotations_close_no_route_that_stands_and_are_told_of_once() {
+fn rotation_closes_no_connected_route_and_needs_one_reload() {
     let all = stages();
     let mut model = Model::start(&config(&all[0], false, 3));
     let mut told = 0;
@@ -100,7 +100,7 @@ fn rotations_close_no_route_that_stands_and_are_told_of_once() {
         assert_eq!(model.loaded.rest(), planned.rest(), "password and user are read at once");
     }
     assert_eq!(told, 2);
-    // A node more, and one less.
+    // Add a node, then remove it.
     model.tell(&config(all.last().unwrap(), false, 4), true);
     model.tell(&config(all.last().unwrap(), false, 3), true);
     assert_eq!(ends(&model.loaded).len(), 3);
@@ -108,7 +108,7 @@ fn rotations_close_no_route_that_stands_and_are_told_of_once() {
 }
 
 #[test]
-fn where_a_route_is_missing_all_is_dialed_anew() {
+fn missing_route_causes_all_routes_to_be_redialed() {
     let all = stages();
     let done = config(&all[3], false, 3);
     let mut model = Model::start(&config(&all[0], false, 3));
@@ -122,7 +122,7 @@ fn where_a_route_is_missing_all_is_dialed_anew() {
 }
 
 #[test]
-fn without_a_rotation_a_list_is_read_as_it_is() {
+fn route_list_is_loaded_unchanged_without_a_rotation() {
     let all = stages();
     let (three, four) = (config(&all[0], false, 3), config(&all[0], false, 4));
     for (from, to) in [(&three, &four), (&four, &three)] {
@@ -132,16 +132,16 @@ fn without_a_rotation_a_list_is_read_as_it_is() {
 }
 
 #[test]
-fn a_witness_dials_by_the_new_alone_once_it_is_taken() {
+fn witness_uses_only_the_new_credentials_once_they_are_accepted() {
     let told: Vec<_> = stages()[..4].iter().map(|record| dials_of_witness(record).len()).collect();
     assert_eq!(told, [1, 2, 1, 1]);
 }
 
 proptest! {
-    /// Whenever an agent forgets what its server has read, whenever that starts anew, whichever routes are missing, and
-    /// whatever the stage: no route is lost for good.
+    /// No route is lost permanently, at any stage of a rotation and whichever routes are missing, even if the server
+    /// restarts or the agent forgets which config it has loaded.
     #[test]
-    fn what_is_closed_is_dialed_anew(
+    fn every_closed_route_is_redialed(
         how in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
         let all = stages();
@@ -151,7 +151,7 @@ proptest! {
             if *restarts {
                 model = Model::start(&planned);
             } else if *forgets {
-                // Not known: it is told all the same.
+                // The agent does not know the loaded config, so it reloads unconditionally.
                 model.read(&planned);
             } else {
                 model.tell(&planned, *all_stand);

@@ -3,7 +3,7 @@ use serde_json::json;
 use super::super::policy::tests::{registry, settings};
 use super::*;
 
-/// One table with one base chain, and its rules as expressions.
+/// Builds a table with one base chain. Each of `rules` is the expression list of one rule.
 fn guard(family: &str, policy: &str, rules: &[Value]) -> Vec<Value> {
     let mut objects = vec![
         json!({"table": {"family": family, "name": "guard"}}),
@@ -26,7 +26,7 @@ fn saddr(protocol: &str, right: &Value) -> Value {
     json!({"match": {"op": "==", "left": {"payload": {"protocol": protocol, "field": "saddr"}}, "right": right}})
 }
 
-/// What everybody has: this machine itself, and what is established.
+/// Returns the rules that most firewalls have: accept loopback, established connections and ICMP.
 fn usual() -> [Value; 3] {
     [
         json!([{"match": {"op": "==", "left": {"meta": {"key": "iifname"}}, "right": "lo"}}, {"accept": null}]),
@@ -49,7 +49,7 @@ const ALL: [u16; 4] = [6222, 6223, 8222, 8223];
 const PEERS: [(&str, &str); 2] = [("n-2", "fd00::2"), ("n-3", "fd00::3")];
 
 #[test]
-fn a_policy_of_drop_that_lets_in_only_what_is_usual() {
+fn drop_policy_with_only_the_common_rules_blocks_all_ports() {
     assert_eq!(blocked(&guard("inet", "drop", &usual()), &PEERS), ALL);
     assert_eq!(blocked(&guard("ip6", "drop", &usual()), &[]), ALL);
     assert_eq!(blocked(&guard("inet", "accept", &usual()), &PEERS), NONE);
@@ -58,7 +58,7 @@ fn a_policy_of_drop_that_lets_in_only_what_is_usual() {
 }
 
 #[test]
-fn what_the_chain_lets_in_is_not_blocked() {
+fn ports_that_the_chain_accepts_are_not_reported_as_blocked() {
     let [here, established, icmp] = usual();
     let with = |more: Value| guard("inet", "drop", &[here.clone(), established.clone(), icmp.clone(), more]);
     let range = json!({"set": [22, 6222, 6223, {"range": [8000, 9000]}]});
@@ -71,7 +71,7 @@ fn what_the_chain_lets_in_is_not_blocked() {
 }
 
 #[test]
-fn what_cannot_be_read_is_no_accusation() {
+fn rules_that_cannot_be_evaluated_are_not_reported_as_blocking() {
     let multiport = json!([{"xt": {"type": "match", "name": "multiport"}}, {"accept": null}]);
     assert_eq!(blocked(&guard("ip6", "drop", &[multiport]), &PEERS), NONE);
     let map =
@@ -84,7 +84,7 @@ fn what_cannot_be_read_is_no_accusation() {
 }
 
 #[test]
-fn the_states_of_iptables_are_the_rule_for_what_is_established() {
+fn lone_iptables_conntrack_match_does_not_accept_new_connections() {
     let state = json!([{"xt": {"type": "match", "name": "conntrack"}}, {"counter": null}, {"accept": null}]);
     assert_eq!(blocked(&guard("ip6", "drop", std::slice::from_ref(&state)), &PEERS), ALL);
     let with_port =
@@ -92,9 +92,9 @@ fn the_states_of_iptables_are_the_rule_for_what_is_established() {
     assert_eq!(blocked(&guard("ip6", "drop", &[state, with_port]), &PEERS), [6223, 8222, 8223]);
 }
 
-/// As firewalld does it: a policy of accept, a map of states, a zone's chain, and a reject at the end.
+/// Uses the layout of firewalld: an accept policy, a verdict map of connection states, a zone chain and a final reject.
 #[test]
-fn a_reject_behind_the_zones() {
+fn final_reject_blocks_ports_that_the_zone_chain_does_not_accept() {
     let state = json!([{"vmap": {"key": {"ct": {"key": "state"}},
         "data": {"set": [["established", {"accept": null}], ["related", {"accept": null}], ["invalid", {"drop": null}]]}}}]);
     let zones = json!([{"goto": {"target": "zones"}}]);
@@ -105,20 +105,20 @@ fn a_reject_behind_the_zones() {
     assert_eq!(blocked(&objects, &PEERS), ALL);
     objects.push(rule("inet", "zones", &json!([dport(&json!({"range": [6222, 8223]})), {"accept": null}])));
     assert_eq!(blocked(&objects, &PEERS), NONE);
-    // What a goto leads to does not come back.
+    // A goto does not return to the calling chain, so the reject is never reached.
     let mut objects = guard("inet", "accept", &[zones, reject]);
     objects.push(rule("inet", "zones", &json!([dport(&json!(22)), {"accept": null}])));
     assert_eq!(blocked(&objects, &PEERS), NONE);
 }
 
 #[test]
-fn a_jump_that_never_ends_is_no_accusation() {
+fn jump_loop_is_not_reported_as_blocking() {
     let jump = json!([{"jump": {"target": "in"}}]);
     assert_eq!(blocked(&guard("inet", "drop", &[jump]), &PEERS), NONE);
 }
 
 #[test]
-fn our_own_table_is_passed_over_and_a_set_of_others_is_read() {
+fn own_table_is_skipped_and_third_party_named_sets_are_evaluated() {
     let policy = Policy::of(&settings(""), Some(&registry(&PEERS)), None);
     let ours = table::Table::of("forest_agent_ab", &policy);
     assert_eq!(blocked(&ours.objects, &[("n-4", "fd00::4")]), NONE);

@@ -13,7 +13,7 @@ fn table(more: &str, nodes: &[(&str, &str)]) -> Table {
     Table::of(NAME, &Policy::of(&settings(more), Some(&registry(nodes)), None))
 }
 
-/// Rules as a person reads them: comment, chain, conditions and verdict, without the table.
+/// Formats each rule as one line with its chain, conditions, verdict and comment.
 fn readable(table: &Table) -> Vec<String> {
     let rules = table.objects.iter().filter_map(|object| object.get("rule"));
     let text = |value: &Value| value.to_string().replace('"', "");
@@ -35,7 +35,7 @@ fn readable(table: &Table) -> Vec<String> {
 }
 
 #[test]
-fn the_rules_of_a_node_that_is_watched_from_one_network() {
+fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
     let more = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
     insta::assert_snapshot!(readable(&table(more, &[("n-2", "fd00::2")])).join("\n"), @r"
     forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata, not for guests
@@ -53,9 +53,10 @@ fn the_rules_of_a_node_that_is_watched_from_one_network() {
     ");
 }
 
-/// As nft 1.0.6 listed it: with handles, in an order of its own, a set of one as the one.
+/// Mimics the listing of nft 1.0.6, which adds handles, reorders objects and prints a single-element set as the bare
+/// element.
 #[test]
-fn what_nft_lists_is_what_was_written() {
+fn table_listed_by_nft_equals_the_table_that_was_written() {
     let wanted = table("listen: { client: \"[::]:4222\" }\n", &[("n-2", "10.0.0.2"), ("n-3", "10.0.0.1")]);
     let mut listed: Vec<Value> = vec![
         json!({"metainfo": {"version": "1.0.6", "json_schema_version": 1}}),
@@ -63,7 +64,7 @@ fn what_nft_lists_is_what_was_written() {
         json!({"rule": {"family": "ip", "table": NAME, "chain": "input", "handle": 9, "expr": []}}),
     ];
     for (n, object) in wanted.objects.iter().rev().enumerate() {
-        // The rules of a chain are listed in their order.
+        // nft preserves the order of the rules within a chain.
         let place = if object.get("rule").is_some() { 3 } else { listed.len() };
         listed.insert(place, object.clone());
         let inner = listed[place].as_object_mut().unwrap().values_mut().next().unwrap();
@@ -84,7 +85,7 @@ fn what_nft_lists_is_what_was_written() {
 }
 
 #[test]
-fn a_transaction_makes_takes_out_and_makes_anew() {
+fn transaction_adds_deletes_and_recreates_the_table() {
     let sent: Value = serde_json::from_str(&table("", &[]).transaction()).unwrap();
     let kinds: Vec<_> = sent["nftables"].as_array().unwrap().iter().take(4).collect();
     let of_table = json!({"table": {"family": "inet", "name": NAME}});
@@ -119,7 +120,7 @@ prop_compose! {
     }
 }
 
-/// A set in any order.
+/// Turns a strategy for a set into a strategy for a shuffled list.
 trait ShuffleList {
     fn prop_shuffle_list(self) -> BoxedStrategy<Vec<u16>>;
 }
@@ -137,10 +138,10 @@ fn fate(table: &Table, port: u16, from: IpAddr) -> Fate {
 }
 
 proptest! {
-    /// Whatever the settings and the registry: every peer comes in where it should, a stranger only where
-    /// everybody may, and no port of anybody else is touched.
+    /// For any configuration and registry, peers reach the route and monitoring ports, other sources reach only the
+    /// ports that the policy opens to them, and unrelated ports are not filtered.
     #[test]
-    fn peers_come_in_strangers_do_not_and_other_ports_are_left_alone(
+    fn table_accepts_peers_drops_disallowed_sources_and_ignores_other_ports(
         settings in any_settings(),
         nodes in proptest::collection::vec(any::<IpAddr>(), 0..8),
         stranger in any::<IpAddr>(),
@@ -174,9 +175,9 @@ proptest! {
         }
     }
 
-    /// The same by the rules' text: a rule about what comes in names ports of ours, or is for this machine itself.
+    /// Checks the rules' structure: every input rule except the loopback rule matches only ports of the forest.
     #[test]
-    fn every_rule_names_its_ports(settings in any_settings()) {
+    fn input_rules_match_only_the_forest_ports(settings in any_settings()) {
         let policy = Policy::of(&settings, None, None);
         let table = Table::of(NAME, &policy);
         let rules: Vec<_> = table.objects.iter().filter_map(|object| object.get("rule")).collect();

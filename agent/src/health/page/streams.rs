@@ -1,4 +1,4 @@
-//! The part of the page that tells of the forest's streams.
+//! The stream table of the status page.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use maud::{Markup, html};
 
 use super::short;
 
-/// So many are shown.
+/// Maximum number of streams shown.
 const MOST: usize = 50;
 
-/// Nothing where there are none, or their names are not for who asks.
+/// Renders the table. It is omitted if there are no streams or the caller may not see their names.
 pub(super) fn table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
     let streams = streams(nodes.values().flatten());
     let mut held = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());

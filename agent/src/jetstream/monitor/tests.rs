@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn answers_of_old_and_new_versions_are_read() {
+fn responses_parse_with_missing_and_unknown_keys() {
     let jsz: Jsz =
         serde_json::from_str(r#"{"disabled":true,"config":{"max_memory":0,"max_storage":0}}"#).unwrap();
     assert!(jsz.disabled && jsz.meta_cluster.is_none());
@@ -28,7 +28,7 @@ fn answers_of_old_and_new_versions_are_read() {
 }
 
 #[test]
-fn a_routes_round_trip_is_read_as_go_writes_it() {
+fn route_rtt_is_parsed_from_go_duration_format() {
     for (rtt, micros) in [
         ("251.417µs", Some(251)),
         ("1.234ms", Some(1234)),
@@ -43,7 +43,7 @@ fn a_routes_round_trip_is_read_as_go_writes_it() {
 }
 
 #[test]
-fn what_listens_everywhere_is_dialled_on_loopback() {
+fn unspecified_listen_address_is_dialled_on_loopback() {
     for (listen, dial) in
         [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:2", "[::1]:2"), ("[fd00::2]:3", "[fd00::2]:3")]
     {
@@ -51,7 +51,8 @@ fn what_listens_everywhere_is_dialled_on_loopback() {
     }
 }
 
-/// What comes of a server whose /healthz misses these listeners, answer by answer, and is content after them.
+/// Queries a fake server whose `/healthz` reports one entry of `missing` as unready listeners per request, and then
+/// `ok`.
 async fn health_after(missing: &[&'static str]) -> Healthz {
     let left = Arc::new(Mutex::new(missing.to_vec()));
     let answer = move || {
@@ -65,7 +66,7 @@ async fn health_after(missing: &[&'static str]) -> Healthz {
 }
 
 #[tokio::test]
-async fn a_server_that_was_too_busy_to_look_at_itself_is_asked_again() {
+async fn inconclusive_healthz_response_is_retried() {
     assert_eq!(health_after(&["", ""]).await.status, "ok");
     assert!(health_after(&["server, route"]).await.is_starting());
     assert!(health_after(&[""; VERDICT_TRIES]).await.is_starting());

@@ -25,7 +25,7 @@ fn asked(stream: &Stream, stay: &[&str], pinned: bool, refused: bool) -> Order {
 }
 
 #[test]
-fn a_lone_copy_is_pinned_elsewhere_and_unpinned_there() {
+fn single_replica_is_pinned_to_another_node_and_unpinned_after_the_move() {
     assert_eq!(due(&stream(1, "n1", &[]), &["n2"], false), Order::Pin("n2".to_owned()));
     assert_eq!(due(&stream(1, "n1", &[("n2", true)]), &["n2"], true), Order::Wait);
     assert_eq!(due(&stream(1, "n2", &[]), &["n2"], true), Order::Unpin);
@@ -33,7 +33,7 @@ fn a_lone_copy_is_pinned_elsewhere_and_unpinned_there() {
 }
 
 #[test]
-fn replicas_are_lowered_only_while_another_leads() {
+fn stream_is_scaled_down_only_while_another_node_leads() {
     assert_eq!(due(&stream(2, "n1", &[("n2", true)]), &["n2"], false), Order::StepDown);
     assert_eq!(due(&stream(2, "n1", &[("n2", false)]), &["n2"], false), Order::Wait);
     assert_eq!(due(&stream(2, "n2", &[("n1", true)]), &["n2"], false), Order::Lower(1));
@@ -46,7 +46,7 @@ fn replicas_are_lowered_only_while_another_leads() {
 }
 
 #[test]
-fn one_of_several_is_given_up_by_one_that_follows() {
+fn replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
     let stay = ["n2", "n3", "n4"];
     assert_eq!(due(&stream(3, "n1", &[("n2", true), ("n3", true)]), &stay, false), Order::StepDown);
     assert_eq!(due(&stream(3, "n2", &[("n1", true), ("n3", true)]), &stay, false), Order::GiveUp);
@@ -56,7 +56,7 @@ fn one_of_several_is_given_up_by_one_that_follows() {
 }
 
 #[test]
-fn reads_what_servers_tell() {
+fn stream_is_parsed_from_a_stream_list_item() {
     let item = json!({
         "config": {"name": "orders", "num_replicas": 3, "placement": {"tags": ["x"]}},
         "state": {"messages": 5, "last_seq": 9},
@@ -71,7 +71,7 @@ fn reads_what_servers_tell() {
     assert!(Stream::of(&json!({"config": {"name": "x"}})).unwrap().leader.is_none());
 }
 
-/// A stream as servers have it: who holds a copy, and which are whole.
+/// Model of a stream: which servers have a replica, and which replicas are current.
 #[derive(Debug, Clone)]
 struct World {
     replicas: usize,
@@ -79,7 +79,7 @@ struct World {
     leader: String,
     nodes: Vec<String>,
     pinned: bool,
-    /// Does the server refuse to give up a copy for which there is no other place?
+    /// Whether the server refuses a peer-remove when no other node can take the replica.
     strict: bool,
     refused: bool,
 }
@@ -99,7 +99,7 @@ impl World {
         self.peers.iter().filter(|(_, current)| *current).count()
     }
 
-    /// Does what a server does; a moved copy catches up before the old one goes.
+    /// Applies a step as a server would. A moved replica catches up before the old one is dropped.
     fn carry_out(&mut self, order: &Order) {
         self.refused = false;
         match order {
@@ -111,7 +111,7 @@ impl World {
             }
             Order::Lower(count) => {
                 self.replicas = *count;
-                // The leader stays, and anyone else with it.
+                // The leader is kept, together with arbitrary other replicas.
                 self.peers.sort_by_key(|(name, _)| *name != self.leader);
                 self.peers.truncate(*count);
             }
@@ -153,10 +153,10 @@ fn worlds() -> impl Strategy<Value = World> {
 }
 
 proptest! {
-    /// From anywhere, with servers that do as servers do: the node ends without a copy, no step takes the last whole
-    /// copy away, and what is left has as many as the nodes allow.
+    /// From any initial state, the leaving node ends up without a replica, no step removes the last current replica,
+    /// and the stream keeps as many replicas as the remaining nodes allow.
     #[test]
-    fn every_stream_ends_whole_without_the_node(mut world in worlds(), slow in any::<[bool; 40]>()) {
+    fn evacuation_completes_without_losing_the_last_current_replica(mut world in worlds(), slow in any::<[bool; 40]>()) {
         let wanted = world.replicas.min(world.nodes.len() - 1);
         for slow in slow {
             let due = asked(&world.seen(), &world.stay(), world.pinned, world.refused);

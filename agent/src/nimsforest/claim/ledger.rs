@@ -1,4 +1,5 @@
-//! The stream in which the claim is written, and the wish of a person who is to hold it. Each subject keeps one message.
+//! The stream that stores the leader lease and the operator's promote request. Each subject keeps only its latest
+//! message.
 
 use std::time::{Duration, Instant};
 
@@ -13,21 +14,22 @@ use crate::fault::chain;
 use crate::jetstream::client::Api;
 use crate::jetstream::monitor::Unanswered;
 
-/// Its name.
+/// Name of the lease stream.
 pub const STREAM: &str = "FOREST_AGENTS";
 const CLAIM: &str = "FOREST_AGENTS.claim";
 const WISH: &str = "FOREST_AGENTS.wish";
-/// An answer takes milliseconds; a leader that is being replaced gives none.
+/// Request timeout. A response takes milliseconds, and none arrives during a leader change.
 const ANSWER: Duration = Duration::from_millis(1500);
-/// What the server says to who follows another message than the last.
+/// Text of the server's error for a mismatch of the expected sequence number.
 const REFUSED: &str = "wrong last sequence";
-/// Far more than the two messages.
+/// Size limit of the stream, far more than its two messages need.
 const MOST_BYTES: u64 = 64 << 10;
 
-/// A wish that nobody repeats for long was left by somebody who was killed.
+/// Interval for repeating a promote request. A request that is not repeated expires, because its command was presumably
+/// killed.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// What a person wishes for and waits for, repeated meanwhile.
+/// An operator's request to move NimsForest to a node. It is repeated for as long as the command waits.
 #[derive(Debug)]
 pub struct Wish<'a> {
     ledger: &'a Ledger,
@@ -36,20 +38,21 @@ pub struct Wish<'a> {
 }
 
 impl<'a> Wish<'a> {
-    /// That `node` runs NimsForest.
+    /// Creates a request for `node` to run NimsForest. Nothing is published yet.
     #[must_use]
     pub fn of(ledger: &'a Ledger, node: &'a str) -> Self {
         Self { ledger, node, said: None }
     }
 
-    /// Says it, or says it again where it is time.
+    /// Publishes the request, or repeats it if the interval has passed.
     pub async fn keep_up(&mut self) {
         if self.said.is_none_or(|at| at.elapsed() >= AGAIN) && self.ledger.wish_for(self.node).await.is_ok() {
             self.said = Some(Instant::now());
         }
     }
 
-    /// Takes it back, unless there is another by now. Where nobody answers it ends by itself.
+    /// Withdraws the request, unless one for another node has replaced it. If that fails, the request expires on its
+    /// own.
     pub async fn take_back(self) {
         if self.ledger.wish().await.is_ok_and(|wish| wish.is_some_and(|(node, _)| node == self.node)) {
             let _ = self.ledger.wish_for("").await;
@@ -57,7 +60,7 @@ impl<'a> Wish<'a> {
     }
 }
 
-/// The stream, asked by an anonymous client.
+/// Client for the lease stream, over an anonymous connection.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     api: Api,
@@ -65,19 +68,19 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// By this client.
+    /// Creates a client that uses the connection `api`.
     #[must_use]
     pub fn of(api: Api) -> Self {
         let context = ContextBuilder::new().timeout(ANSWER).ack_timeout(ANSWER);
         Self { jetstream: context.build(api.client().clone()), api }
     }
 
-    /// Makes the stream, with so many copies, where there is none.
+    /// Creates the stream with `copies` replicas, unless it exists.
     ///
     /// # Errors
-    /// No answer, or a refusal.
+    /// Fails if a request times out or is rejected.
     pub async fn make(&self, copies: usize) -> Result<(), Unanswered> {
-        // Read from its leader alone: another copy may be behind.
+        // Direct gets are disabled so that reads go to the leader, because other replicas may lag.
         let config = json!({
             "name": STREAM, "subjects": [format!("{STREAM}.>")], "retention": "limits", "storage": "file",
             "max_msgs_per_subject": 1, "max_bytes": MOST_BYTES, "discard": "old", "allow_direct": false,
@@ -89,10 +92,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// The claim; `None`: nobody ever claimed, or the stream is not there yet.
+    /// Reads the lease. Returns `None` if none has been written or the stream does not exist yet.
     ///
     /// # Errors
-    /// Its leader does not answer.
+    /// Fails if the stream leader does not respond or the lease cannot be parsed.
     pub async fn read(&self) -> Result<Option<Found>, Unanswered> {
         let Some((sequence, content)) = self.last(CLAIM).await? else { return Ok(None) };
         let claim = serde_json::from_slice(&content);
@@ -100,10 +103,11 @@ impl Ledger {
         Ok(Some(Found { claim, sequence }))
     }
 
-    /// Writes the claim, if the last one is `follows`: its number, or `None` where another one is.
+    /// Writes the lease if the subject's last sequence number is `follows`. Returns the new sequence number, or `None`
+    /// on a mismatch.
     ///
     /// # Errors
-    /// No answer: it may have been written.
+    /// Fails if no acknowledgement arrives. The lease may have been written anyway.
     pub async fn write(&self, claim: &Claim, follows: u64) -> Result<Option<u64>, Unanswered> {
         let failed = |why: String| Unanswered { what: CLAIM.to_owned(), why };
         let content = serde_json::to_vec(claim).map_err(|err| failed(err.to_string()))?;
@@ -116,7 +120,7 @@ impl Ledger {
         match answer {
             Ok(ack) => Ok(Some(ack.sequence)),
             Err(err) if err.kind() == PublishErrorKind::WrongLastSequence => Ok(None),
-            // The same, where another's is just being written, has a code of its own.
+            // A conflict with a write that is still in flight has a different error code but the same text.
             Err(err) => match chain(&err) {
                 why if why.contains(REFUSED) => Ok(None),
                 why => Err(failed(why)),
@@ -124,20 +128,20 @@ impl Ledger {
         }
     }
 
-    /// The node that a person wants to run NimsForest, and the number of that wish.
+    /// Returns the node named in the current promote request, and the request's sequence number.
     ///
     /// # Errors
-    /// As [`Ledger::read`].
+    /// Fails like [`Ledger::read`].
     pub async fn wish(&self) -> Result<Option<(String, u64)>, Unanswered> {
         let last = self.last(WISH).await?;
         let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));
         Ok(node.filter(|(node, _)| !node.is_empty()))
     }
 
-    /// Wishes for a node; an empty name takes the wish back.
+    /// Publishes a promote request for `node`. An empty name withdraws the request.
     ///
     /// # Errors
-    /// No answer, or a refusal.
+    /// Fails if the publish times out or is rejected.
     pub async fn wish_for(&self, node: &str) -> Result<(), Unanswered> {
         let failed = |why: String| Unanswered { what: WISH.to_owned(), why };
         let sent = self.jetstream.publish(WISH, node.to_owned().into()).await;
@@ -145,7 +149,7 @@ impl Ledger {
     }
 
     async fn last(&self, subject: &str) -> Result<Option<(u64, bytes::Bytes)>, Unanswered> {
-        /// The stream is not there.
+        /// JetStream's error code for "stream not found".
         const NO_STREAM: u64 = 10059;
         let failed = |why: String| Unanswered { what: subject.to_owned(), why };
         let stream = self.jetstream.get_stream_no_info(STREAM).await.map_err(|err| failed(chain(&err)))?;

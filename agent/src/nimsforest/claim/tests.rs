@@ -8,7 +8,7 @@ fn found(holder: &str, term: u64, sequence: u64) -> Option<Found> {
     Some(Found { claim: Claim { holder: holder.into(), term, ..Claim::default() }, sequence })
 }
 
-/// That of n1, who took the claim at 0 as the first.
+/// Returns the tracker of n1, which acquired the first lease at time 0.
 fn holder() -> Tenure {
     let mut tenure = Tenure::new("n1", None);
     assert_eq!(tenure.standing(at(0), false), Standing::Unread);
@@ -21,7 +21,7 @@ fn holder() -> Tenure {
 }
 
 #[test]
-fn a_holder_without_a_renewal_ends_before_another_may_begin() {
+fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
     let mut other = Tenure::new("n2", None);
     let holder = holder();
     other.saw(found("n1", 1, 1), at(1));
@@ -35,29 +35,29 @@ fn a_holder_without_a_renewal_ends_before_another_may_begin() {
     assert_eq!(other.standing(at(21), false), Standing::Free);
     let (claim, follows) = other.take(false);
     assert_eq!((claim.term, claim.before.as_str(), follows), (2, "n1", 1));
-    // What was read long ago says nothing.
+    // An old read counts as unknown.
     assert_eq!(other.standing(at(30), false), Standing::Unread);
 }
 
 #[test]
-fn a_renewal_that_was_never_confirmed_does_not_count() {
+fn unacknowledged_renewal_does_not_extend_the_lease() {
     let mut tenure = holder();
     let (_, follows) = tenure.renew(false, at(10)).unwrap();
     assert_eq!(follows, 1);
-    // It was written all the same.
+    // The renewal was written despite the missing acknowledgement.
     tenure.saw(found("n1", 1, 2), at(12));
     assert_eq!(tenure.renew(false, at(12)).unwrap().1, 2);
     assert_eq!(tenure.standing(at(14), true), Standing::Mine);
     assert_eq!(tenure.standing(at(15), true), Standing::Lapsed);
-    // Its own, which nobody has taken since, it may take anew.
+    // The node may reacquire its own expired lease if no other node has taken it.
     tenure.saw(found("n1", 1, 2), at(16));
     assert_eq!(tenure.standing(at(16), false), Standing::Free);
 }
 
 #[test]
-fn who_was_overruled_holds_nothing() {
+fn holder_ignores_stale_reads_but_yields_to_a_newer_lease() {
     let mut tenure = holder();
-    // A server that leads no more tells what was before.
+    // A deposed stream leader returns a stale value.
     tenure.saw(found("n3", 0, 0), at(1));
     assert_eq!(tenure.standing(at(1), true), Standing::Mine);
     tenure.saw(found("n2", 2, 5), at(2));
@@ -65,7 +65,7 @@ fn who_was_overruled_holds_nothing() {
 }
 
 #[test]
-fn a_refusal_is_looked_into() {
+fn rejected_renewal_restarts_at_sequence_zero_if_the_stream_was_lost() {
     let mut tenure = holder();
     let (claim, _) = tenure.renew(false, at(1)).unwrap();
     tenure.wrote(&claim, None, at(1));
@@ -74,7 +74,7 @@ fn a_refusal_is_looked_into() {
 }
 
 #[test]
-fn what_is_given_up_is_the_heirs_for_a_while() {
+fn released_lease_is_reserved_for_the_successor_until_it_expires() {
     let mut tenure = holder();
     let (claim, _) = tenure.give_up("n3").unwrap();
     tenure.wrote(&claim, Some(2), at(1));
@@ -92,7 +92,7 @@ fn what_is_given_up_is_the_heirs_for_a_while() {
 }
 
 #[test]
-fn nobody_takes_over_from_one_that_is_alone() {
+fn lease_does_not_expire_while_failover_is_disabled() {
     let mut tenure = holder();
     let (claim, _) = tenure.renew(true, at(1)).unwrap();
     tenure.wrote(&claim, Some(2), at(1));
@@ -102,14 +102,14 @@ fn nobody_takes_over_from_one_that_is_alone() {
         other.saw(tenure.last().cloned(), at(second));
     }
     assert_eq!(other.standing(at(100), false), Standing::Silent("n1".into()));
-    // A third node has come: from the moment it is asked for, renewals count.
+    // A third node has joined. The lease can expire from the moment the renewal is prepared.
     tenure.renew(false, at(500)).unwrap();
     assert_eq!(tenure.standing(at(514), true), Standing::Mine);
     assert_eq!(tenure.standing(at(515), true), Standing::Lapsed);
 }
 
 #[test]
-fn a_later_life_goes_on_with_the_same_hold() {
+fn persisted_lease_keeps_its_expiry_across_an_agent_restart() {
     let kept = serde_json::to_string(holder().hold().unwrap()).unwrap();
     let tenure = Tenure::new("n1", serde_json::from_str(&kept).unwrap());
     assert_eq!(tenure.standing(at(14), true), Standing::Mine);
@@ -117,7 +117,7 @@ fn a_later_life_goes_on_with_the_same_hold() {
 }
 
 #[test]
-fn unknown_fields_of_later_agents_are_passed_over() {
+fn unknown_lease_fields_are_ignored() {
     let claim: Claim = serde_json::from_str(r#"{"holder":"n1","term":3,"colour":"green"}"#).unwrap();
     assert_eq!(claim, Claim { holder: "n1".into(), term: 3, ..Claim::default() });
     assert_eq!(serde_json::to_string(&claim).unwrap(), r#"{"holder":"n1","term":3}"#);

@@ -1,5 +1,5 @@
-//! A small model of a whole forest: agents that follow the machine and the claim, each by a clock of its own, and a
-//! world that kills, cuts off and freezes them, and loses answers.
+//! Model of a whole forest. Each agent follows the decision logic and the lease with its own clock, while the model
+//! kills, partitions and freezes nodes and drops acknowledgements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,28 +11,28 @@ use crate::jetstream::sys::Member;
 use crate::nimsforest::claim::{Found, RENEWAL, Tenure};
 use crate::nimsforest::streams::{Decomposer, HUMUS, SOIL};
 
-/// Each step of the world.
+/// Simulated time per step.
 const STEP: Duration = Duration::from_millis(500);
-/// Half-open connections to a host that is gone stand so long by themselves.
+/// Number of steps for which half-open connections to a dead host persist.
 const HALF_OPEN: u32 = 140;
-/// Within this, undisturbed, all is well again.
+/// Number of fault-free steps within which the forest must recover.
 const CALM: u32 = 400;
 
 #[derive(Debug, Clone)]
 struct Node {
     up: bool,
     linked: bool,
-    /// Nothing of the machine does anything before this step.
+    /// Step until which the whole host is frozen.
     frozen: u32,
-    /// Its agent does nothing before this step.
+    /// Step until which only the agent is stalled.
     slow: u32,
     program: Program,
-    /// The program that comes next, and when.
+    /// The process that starts next, and the step at which it does.
     comes: Option<(Program, u32)>,
     tenure: Tenure,
     renewed: Duration,
     tries: u32,
-    /// Its clock runs by so many thousandths too fast.
+    /// Clock drift, in thousandths.
     fast: i32,
     cut: u64,
 }
@@ -41,15 +41,15 @@ struct Node {
 struct Forest {
     now: u32,
     nodes: BTreeMap<String, Node>,
-    /// Who is on its way out.
+    /// The node that is leaving.
     leaver: Option<String>,
-    /// How many nodes there have been.
+    /// Number of nodes created so far.
     planted: usize,
     claim: Option<Found>,
     streams: Vec<Stream>,
     leader: String,
     observers: usize,
-    /// Whose NimsForest is bound to `decomposer`, and until when a dead one's binding stands.
+    /// The node that is bound to `decomposer`, and the step at which the binding expires if that node is dead.
     bound: Option<(String, u32)>,
 }
 
@@ -102,7 +102,8 @@ impl Forest {
         self.nodes.keys().filter(|name| Some(*name) != self.leaver.as_ref()).cloned().collect()
     }
 
-    /// Those whose servers reach a majority: what they do counts. Fewer than three have a witness beside the first.
+    /// Returns the nodes whose servers are part of a quorum. With fewer than three nodes, the first one also runs a
+    /// witness.
     fn reached(&self) -> BTreeSet<String> {
         let there = |node: &&Node| node.up && node.linked && node.frozen <= self.now;
         let found = self.nodes.iter().filter(|(_, node)| there(node) && node.program != Program::Nothing);
@@ -131,7 +132,7 @@ impl Forest {
             let runs = self.nodes.get(node).is_some_and(|node| node.program == Program::Nimsforest);
             match runs && reached.contains(node) {
                 true => *until = self.now + HALF_OPEN,
-                // A process that dies on a host that lives says so.
+                // If a process dies on a reachable host, its connections close immediately.
                 false if !runs && reached.contains(node) => *until = 0,
                 false => {}
             }
@@ -144,7 +145,8 @@ impl Forest {
         self.nodes.iter().filter(|(_, node)| runs(node)).map(|(name, _)| name).collect()
     }
 
-    /// One look of one agent, and one act. `lost`: the answer to what it writes does not arrive.
+    /// Runs one controller iteration on the node `name`. With `lost`, the acknowledgement of its lease write is
+    /// dropped.
     fn turn(&mut self, name: &str, lost: bool) {
         let mut node = self.nodes[name].clone();
         if !node.up || node.frozen > self.now || node.slow > self.now {
@@ -224,7 +226,7 @@ impl Forest {
     }
 
     fn act(&mut self, name: &str, node: &mut Node, next: Next) {
-        // Of one that was frozen its own agent ends it first of all.
+        // A frozen node does not count as a reader, because its agent stops NimsForest first when it resumes.
         let reads =
             |node: &Node| node.program == Program::Nimsforest && node.linked && node.frozen < self.now;
         let river_is_read = self.nodes.values().any(reads);
@@ -234,7 +236,7 @@ impl Forest {
             }
             Next::Start => {
                 assert!(self.observers == 0 && self.bound.is_none());
-                // One that is on its way out is given nothing to lead.
+                // A leaving node is not a candidate for leadership.
                 let could = self.reached().intersection(&self.stay()).count();
                 assert!(self.leader != name || could < 2, "somebody else could lead");
                 let led = |stream: &Stream| stream.leader.as_deref() == Some(name) && stream.replicas > 1;
@@ -284,7 +286,7 @@ impl Forest {
         change(self.streams.iter_mut().find(|stream| stream.name == name).unwrap());
     }
 
-    /// NimsForest comes up, or dies of what it finds.
+    /// Starts NimsForest on `name`. Returns `false` if the state of the streams would crash it.
     fn begins(&mut self, name: &str) -> bool {
         let well = self.observers == 0 && self.bound.is_none() && self.streams[1].leader.is_some();
         if well {
@@ -324,7 +326,7 @@ impl Forest {
             }
             Fault::Boot(_) if !node.up => (node.up, node.comes) = (true, Some((Program::Server, now + 4))),
             Fault::Boot(_) => {}
-            // What it held it has kept.
+            // A restarted agent reloads its persisted lease.
             Fault::Agent(_) => node.tenure = Tenure::new(&name, node.tenure.hold().cloned()),
             Fault::Kill(_) if node.program != Program::Nothing => {
                 (node.program, node.comes) = (Program::Nothing, Some((Program::Server, now + 2)));
@@ -339,7 +341,7 @@ impl Forest {
         self.settle();
     }
 
-    /// Who leaves goes once nothing is left there: its own agent sees to that.
+    /// Removes the leaving node once it holds no replica and no lease, as its own agent would.
     fn let_go(&mut self) {
         let reached = self.reached();
         let Some(name) = self.leaver.clone().filter(|name| reached.contains(name)) else { return };
@@ -353,7 +355,7 @@ impl Forest {
         }
     }
 
-    /// Everybody's turn; of two that run it at once there is never one.
+    /// Runs one iteration on every node, and asserts that at most one node runs NimsForest.
     fn step(&mut self, order: u64, lost: bool) {
         self.now += 1;
         self.settle();
@@ -368,7 +370,7 @@ impl Forest {
     }
 }
 
-/// Clocks have run for a while.
+/// Initial value of the boot-time clocks.
 const TERMS: Duration = Duration::from_secs(1000);
 
 fn fault() -> impl Strategy<Value = Fault> {
@@ -381,7 +383,7 @@ fn fault() -> impl Strategy<Value = Fault> {
         2 => node.clone().prop_map(Fault::Cut),
         2 => node.clone().prop_map(Fault::Link),
         1 => (node.clone(), 1u32..120).prop_map(|(node, steps)| Fault::Freeze(node, steps)),
-        // Four seconds: its NimsForest has to have ended within the five.
+        // Stall for less than four seconds, because NimsForest must stop within the five-second margin.
         1 => (node.clone(), 1u32..8).prop_map(|(node, steps)| Fault::Slow(node, steps)),
         2 => node.prop_map(Fault::Leave),
         1 => Just(Fault::Join),
@@ -391,7 +393,7 @@ fn fault() -> impl Strategy<Value = Fault> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
     #[test]
-    fn one_node_runs_it_whatever_happens(
+    fn at_most_one_node_runs_nimsforest_under_faults_and_the_forest_recovers(
         count in 3usize..6,
         fast in proptest::collection::vec(-10i32..10, 5),
         faults in proptest::collection::vec((fault(), 0u32..60, any::<u64>(), proptest::bool::weighted(0.1)), 0..25),

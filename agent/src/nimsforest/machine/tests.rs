@@ -2,7 +2,7 @@ use super::*;
 use crate::jetstream::sys::Member;
 use crate::nimsforest::streams::{Decomposer, HUMUS, SOIL};
 
-/// What a node sees; each test changes what it is about.
+/// Decision inputs of one node. Each test changes the fields that it is about.
 struct Scene {
     nodes: BTreeSet<String>,
     down: Vec<&'static str>,
@@ -29,7 +29,7 @@ fn stream(name: &str, leader: &str, others: &[&str]) -> Stream {
     }
 }
 
-/// n1 of `count` nodes has the claim, and its nats-server is ready to make way.
+/// Returns the inputs of n1 in a forest of `count` nodes. It holds the lease and is ready to start NimsForest.
 fn scene(count: usize) -> Scene {
     let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
     let names = [LEDGER, RIVER, HUMUS, SOIL];
@@ -105,20 +105,20 @@ impl Scene {
 }
 
 #[test]
-fn it_starts_where_everything_is_ready() {
+fn nimsforest_starts_when_all_preconditions_hold() {
     for count in 1..=5 {
         assert_eq!(scene(count).next(), Next::Start, "{count} nodes");
     }
 }
 
 #[test]
-fn what_earlier_starts_left_goes_first() {
+fn old_consumers_are_deleted_before_the_start() {
     let left = scene(3).with(|scene| scene.contents.observers = vec!["observer-1".to_owned()]);
     assert_eq!(left.next(), Next::Sweep);
 }
 
 #[test]
-fn never_without_the_claim() {
+fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
     let n2 = || "n2".to_owned();
     let others = [
         (Standing::Unread, Wait::Claim),
@@ -140,17 +140,17 @@ fn never_without_the_claim() {
 }
 
 #[test]
-fn of_two_nodes_none_takes_over_until_a_person_has_said_that_the_other_is_dead() {
+fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
     let silent = || scene(2).with(|scene| scene.standing = Standing::Silent("n2".to_owned())).down("n2");
     assert_eq!(silent().next(), Next::Wait(Wait::Silent("n2".to_owned())));
     assert_eq!(silent().with(|scene| scene.nodes.retain(|node| node == "n1")).next(), Next::Take);
-    // A lone one goes on, though nobody can be asked.
+    // A single node keeps running NimsForest even if the lease cannot be read.
     let lone = |scene: &mut Scene| (scene.standing, scene.program) = (Standing::Unread, Program::Nimsforest);
     assert_eq!(scene(1).with(lone).next(), Next::Wait(Wait::Claim));
 }
 
 #[test]
-fn a_node_that_returns_runs_nothing_before_it_is_whole() {
+fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
     let free = || scene(3).with(|scene| scene.standing = Standing::Free);
     assert_eq!(free().next(), Next::Take);
     assert_eq!(free().down("n1").next(), Next::Wait(Wait::Group));
@@ -159,7 +159,7 @@ fn a_node_that_returns_runs_nothing_before_it_is_whole() {
 }
 
 #[test]
-fn the_server_that_makes_way_leads_nothing() {
+fn standby_server_transfers_all_leaderships_before_the_start() {
     let lead = |led| Next::Lead(led, "n2".to_owned());
     let meta = scene(3).with(|scene| scene.group.leader = "n1".to_owned());
     assert_eq!(meta.next(), lead(Led::Meta));
@@ -173,7 +173,7 @@ fn the_server_that_makes_way_leads_nothing() {
 }
 
 #[test]
-fn a_server_that_ends_on_purpose_leads_the_group_no_more() {
+fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
     let led_by = |node: &str| {
         let leader = node.to_owned();
         scene(3).leaves("n3").with(|scene| scene.group.leader = leader)
@@ -182,7 +182,7 @@ fn a_server_that_ends_on_purpose_leads_the_group_no_more() {
     assert_eq!(led_by("n2").runs().next(), Next::End(End::Moving));
     assert_eq!(led_by("n1").runs().with(|scene| scene.lingers = false).next(), Next::End(End::Moving));
     assert_eq!(led_by("n1").runs().down("n2").next(), Next::End(End::Moving), "nobody else could lead");
-    // Who stands by takes the lead from it, one of them.
+    // Exactly one standby node takes meta leadership from the holder.
     let beside = |holder: &str| {
         let standing = Standing::Others(holder.to_owned());
         led_by(holder).with(|scene| scene.standing = standing)
@@ -197,7 +197,7 @@ fn a_server_that_ends_on_purpose_leads_the_group_no_more() {
         scene.group.members.push(Member { name: "n0".to_owned(), current: true });
     });
     assert_eq!(last.next(), stands_by("n2"), "n0 does it");
-    // The node that the claim names leads it for once.
+    // The node named in the lease becomes meta leader once.
     let named = |leader: &str| {
         beside("n2")
             .with(|scene| (scene.group.leader, scene.claim.lead) = (leader.to_owned(), "n2".to_owned()))
@@ -207,7 +207,7 @@ fn a_server_that_ends_on_purpose_leads_the_group_no_more() {
 }
 
 #[test]
-fn river_has_one_copy_on_the_third_node_while_the_dead_one_is_away() {
+fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
     let river = |leader, others: &[&str]| {
         let river = stream(RIVER, leader, others);
         scene(3).with(|scene| scene.contents.streams[1] = river)
@@ -227,7 +227,7 @@ fn river_has_one_copy_on_the_third_node_while_the_dead_one_is_away() {
     let lead = Next::Lead(Led::Stream(RIVER.to_owned()), "n3".to_owned());
     assert_eq!(of_two(river("n1", &["n2", "n3"])).next(), lead);
     assert_eq!(of_two(river("n3", &[])).next(), Next::Start);
-    // The dead one is back: it gets its copy while NimsForest runs, and none is ever taken then.
+    // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
     let runs = |mut scene: Scene| {
         scene.program = Program::Nimsforest;
         scene
@@ -238,7 +238,7 @@ fn river_has_one_copy_on_the_third_node_while_the_dead_one_is_away() {
 }
 
 #[test]
-fn decomposer_is_freed_by_cutting_what_is_left_of_the_dead() {
+fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
     let bound = |before: &'static str| {
         scene(3).with(|scene| {
             scene.contents.decomposer = Some(Decomposer { leader: Some("n2".to_owned()), bound: true });
@@ -247,20 +247,20 @@ fn decomposer_is_freed_by_cutting_what_is_left_of_the_dead() {
     };
     assert_eq!(bound("n3").down("n3").next(), Next::Cut("n3".to_owned()));
     assert_eq!(bound("n3").down("n3").with(|scene| scene.cut = true).next(), Next::Wait(Wait::Bound));
-    // One that is there is left alone: its own agent ends its NimsForest.
+    // A live previous holder is left alone, because its own agent stops its NimsForest.
     assert_eq!(bound("n3").next(), Next::Wait(Wait::Bound));
     assert_eq!(bound("").next(), Next::Wait(Wait::Bound));
 }
 
 #[test]
-fn a_person_moves_it_and_one_that_leaves_or_fails_gives_it_away() {
+fn lease_is_handed_over_on_promote_leave_or_repeated_failure() {
     let n3 = || "n3".to_owned();
     for program in [Program::Nimsforest, Program::Server] {
         let wished = scene(3).with(|scene| (scene.wish, scene.program) = (Some("n3"), program));
         let next =
             if program == Program::Server { Next::GiveUp(n3()) } else { Next::End(End::HandsOver(n3())) };
         assert_eq!(wished.next(), next);
-        // Who cannot take it does not get it.
+        // There is no switchover to a node that is down.
         assert_ne!(wished.down("n3").next(), next);
     }
     let goes = |count| scene(count).leaves("n1");
@@ -276,11 +276,11 @@ fn a_person_moves_it_and_one_that_leaves_or_fails_gives_it_away() {
 }
 
 #[test]
-fn streams_get_their_copies_before_the_first_start_and_lose_them_only_while_it_rests() {
+fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped() {
     let empty = |count| scene(count).with(|scene| scene.contents.streams.truncate(1));
     assert_eq!(empty(3).next(), Next::Make(3));
     assert_eq!(empty(1).next(), Next::Make(1));
-    // One that lies on the witness would be gone with it, and no other takes its place.
+    // A replica placed on the witness would be lost with it and not be replaced.
     let early = empty(3).with(|scene| {
         scene.group.members.push(Member { name: "w-n1-1".to_owned(), current: true });
     });
@@ -290,7 +290,7 @@ fn streams_get_their_copies_before_the_first_start_and_lose_them_only_while_it_r
         scene
     };
     assert_eq!(single(scene(3)).next(), Next::Raise(LEDGER.to_owned(), 3));
-    // A node of three leaves: what there is is brought here first, where nothing waits for another.
+    // One of three nodes leaves. All streams first move to this node, so that they depend on no other.
     let two = || scene(3).leaves("n3");
     assert_eq!(two().runs().next(), Next::End(End::Moving));
     assert_eq!(two().next(), Next::Lead(Led::Stream(LEDGER.to_owned()), "n1".to_owned()));
@@ -304,7 +304,7 @@ fn streams_get_their_copies_before_the_first_start_and_lose_them_only_while_it_r
 }
 
 #[test]
-fn one_of_four_that_leaves_gives_its_copies_up_while_nimsforest_rests() {
+fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
     let river = |leader, others: &[&str]| {
         let river = stream(RIVER, leader, others);
         scene(4).leaves("n4").with(|scene| scene.contents.streams[1] = river)
@@ -316,16 +316,16 @@ fn one_of_four_that_leaves_gives_its_copies_up_while_nimsforest_rests() {
     assert_eq!(river("n2", &["n1", "n4"]).next(), released);
     assert_eq!(river("n4", &["n2", "n3"]).next(), lead("n2"));
     assert_eq!(river("n4", &[]).next(), Next::Raise(RIVER.to_owned(), 2));
-    // A new copy might come to lie on the one that goes.
+    // There is no scale-up, because the new replica could be placed on the leaving node.
     assert_eq!(river("n2", &[]).runs().next(), Next::Rest);
-    // The claim's own stream is read by nobody who could miss a message.
+    // The lease stream can move while NimsForest runs, because it has no reader that could miss a message.
     let ledger = scene(4).leaves("n4").runs();
     let ledger = ledger.with(|scene| scene.contents.streams[0] = stream(LEDGER, "n2", &["n1", "n4"]));
     assert_eq!(ledger.next(), Next::Release(LEDGER.to_owned(), "n4".to_owned()));
 }
 
 #[test]
-fn the_first_claim_is_the_founders_also_where_that_leaves() {
+fn first_lease_goes_to_the_founder_even_if_it_is_leaving() {
     let unclaimed = |founder| {
         scene(2).leaves("n2").with(|scene| {
             (scene.standing, scene.wish, scene.claimed) = (Standing::Free, Some(founder), false);
@@ -334,7 +334,7 @@ fn the_first_claim_is_the_founders_also_where_that_leaves() {
     assert_eq!(unclaimed("n2").next(), Next::Wait(Wait::Other("n2".to_owned())));
     assert_eq!(unclaimed("n2").down("n2").next(), Next::Take);
     assert_eq!(unclaimed("n1").runs().next(), Next::Take);
-    // Silent, and perhaps cut off: it has not given the claim up yet.
+    // The leaving holder is unresponsive and may only be partitioned. It has not released the lease yet.
     let silent = scene(2).leaves("n2").with(|scene| scene.standing = Standing::Silent("n2".to_owned()));
     assert_eq!(silent.next(), Next::Wait(Wait::Silent("n2".to_owned())));
     assert_eq!(silent.with(|scene| scene.leaver = None).next(), Next::Take);

@@ -23,7 +23,7 @@ fn text(request: &Request) -> &str {
 }
 
 #[test]
-fn the_default_options_go_into_the_data() {
+fn cifs_options_go_into_the_mount_data() {
     let request = request(&["seal", "vers=3.1.1", "soft"], "s3cret");
     assert_eq!(request.source, "//u1.box.example/backup/morpheus");
     assert_eq!(request.target, PathBuf::from("/mnt/forest"));
@@ -32,7 +32,7 @@ fn the_default_options_go_into_the_data() {
 }
 
 #[test]
-fn flags_and_words_of_fstab_stay_out_of_the_data() {
+fn mount_flags_and_fstab_options_stay_out_of_the_mount_data() {
     let options =
         ["suid", "ro", "rw", "_netdev", "x-systemd.automount", " exec ,noatime", "symfollow", "seal", ""];
     let request = request(&options, "s3cret");
@@ -41,28 +41,28 @@ fn flags_and_words_of_fstab_stay_out_of_the_data() {
 }
 
 #[test]
-fn the_port_is_an_option() {
+fn port_comes_from_the_last_port_option_and_defaults_to_445() {
     assert_eq!(port(&share(&["seal"])), 445);
     assert_eq!(port(&share(&["port=1", "seal,port=4450"])), 4450);
     assert_eq!(port(&share(&["port=no"])), 445);
 }
 
 #[test]
-fn a_link_local_address_keeps_its_interface() {
+fn link_local_address_keeps_its_scope_id() {
     let scoped = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 445, 0, 2);
     assert_eq!(ip(SocketAddr::V6(scoped)), "fe80::1%2");
     assert_eq!(ip("192.0.2.1:445".parse().unwrap()), "192.0.2.1");
 }
 
 #[test]
-fn the_password_is_never_shown() {
+fn debug_output_hides_the_password() {
     let shown = format!("{:?}", request(&["seal"], "s3cret"));
     assert!(shown.contains("//u1.box.example/backup/morpheus"));
     assert!(!shown.contains("s3cret") && !shown.contains("115, 51"), "{shown}");
 }
 
 #[test]
-fn what_mount_would_cut_off_is_refused_without_showing_it() {
+fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
     let long = "x".repeat(DATA_MAX);
     let address = "192.0.2.1:445".parse().unwrap();
     let fault = Request::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
@@ -73,7 +73,8 @@ fn what_mount_would_cut_off_is_refused_without_showing_it() {
     assert!(fault.message.contains("NUL"), "{fault}");
 }
 
-/// Reads the data as the kernel's smb3_fs_context_parse_monolithic does: split at commas, a doubled one joined.
+/// Parses the data like the kernel's `smb3_fs_context_parse_monolithic`: splits at commas and reads a doubled comma as
+/// a literal one.
 fn as_the_kernel_reads(data: &str) -> Vec<(String, String)> {
     let mut options = Vec::new();
     let mut rest = data.chars().peekable();
@@ -98,7 +99,7 @@ fn as_the_kernel_reads(data: &str) -> Vec<(String, String)> {
 
 proptest! {
     #[test]
-    fn the_kernel_reads_back_any_password(password in "[ -~äß,=]{1,40}") {
+    fn any_password_round_trips_through_the_kernel_parser(password in "[ -~äß,=]{1,40}") {
         let request = request(&["seal", "vers=3.1.1"], &password);
         let read = as_the_kernel_reads(text(&request));
         let expected = [("ip", "2001:db8::1"), ("username", "u1"), ("password", &password), ("seal", ""), ("vers", "3.1.1")];

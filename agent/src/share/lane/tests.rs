@@ -3,7 +3,7 @@ use super::*;
 const LONG: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(50);
 
-/// A job that blocks until the sender is dropped or used, and then answers.
+/// Returns a job that blocks until the sender is used or dropped.
 fn blocked() -> (mpsc::Sender<()>, impl FnOnce() -> u32 + Send + 'static) {
     let (release, gate) = mpsc::channel::<()>();
     let job = move || {
@@ -14,7 +14,7 @@ fn blocked() -> (mpsc::Sender<()>, impl FnOnce() -> u32 + Send + 'static) {
 }
 
 #[tokio::test]
-async fn jobs_run_one_after_another_in_one_named_thread() {
+async fn jobs_run_sequentially_on_one_named_thread() {
     let lane = Lane::new("lane-test");
     let mut threads = Vec::new();
     for n in 0..3 {
@@ -27,7 +27,7 @@ async fn jobs_run_one_after_another_in_one_named_thread() {
 }
 
 #[tokio::test]
-async fn idle_waits_for_the_running_job_and_not_for_ever() {
+async fn idle_waits_for_the_running_job_with_a_timeout() {
     let lane = Lane::new("lane-test");
     assert!(lane.idle(Duration::ZERO).await);
     let (release, job) = blocked();
@@ -41,7 +41,7 @@ async fn idle_waits_for_the_running_job_and_not_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_overdue_job_is_named_to_its_caller_and_at_once_to_the_next() {
+async fn overdue_job_is_reported_to_its_caller_and_immediately_to_later_callers() {
     let lane = Lane::new("lane-test");
     let (release, job) = blocked();
     let begun = Instant::now();
@@ -63,7 +63,7 @@ async fn an_overdue_job_is_named_to_its_caller_and_at_once_to_the_next() {
 }
 
 #[tokio::test]
-async fn the_late_result_is_dropped_and_the_lane_is_free_again() {
+async fn late_result_is_dropped_and_the_worker_becomes_free() {
     let lane = Lane::new("lane-test");
     let (release, job) = blocked();
     let dropped = Arc::new(());
@@ -74,7 +74,7 @@ async fn the_late_result_is_dropped_and_the_lane_is_free_again() {
     });
     assert!(matches!(late.await, Err(LaneError::Hung { .. })));
     drop(release);
-    // The job is overdue, so this is answered at once until the job has come back.
+    // The job is overdue, so each call fails immediately until it has finished.
     let free = async {
         while lane.run("next", LONG, || 2).await.is_err() {
             tokio::task::yield_now().await;
@@ -85,7 +85,7 @@ async fn the_late_result_is_dropped_and_the_lane_is_free_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_waits_for_a_job_within_its_time_and_no_longer_than_its_own() {
+async fn queued_caller_times_out_at_its_own_deadline() {
     let lane = Arc::new(Lane::new("lane-test"));
     let (release, job) = blocked();
     let first = tokio::spawn({
@@ -102,7 +102,7 @@ async fn a_waiter_waits_for_a_job_within_its_time_and_no_longer_than_its_own() {
 }
 
 #[tokio::test]
-async fn waiters_get_their_turn_in_order() {
+async fn all_queued_jobs_run_once_the_worker_is_free() {
     let lane = Arc::new(Lane::new("lane-test"));
     let (release, job) = blocked();
     let mut all = vec![tokio::spawn({
@@ -123,12 +123,12 @@ async fn waiters_get_their_turn_in_order() {
 }
 
 #[tokio::test]
-async fn a_cancelled_caller_leaves_its_job_running_and_the_deadline_stands() {
+async fn job_of_a_cancelled_caller_keeps_running_with_its_deadline() {
     let lane = Lane::new("lane-test");
     let (release, job) = blocked();
     {
         let call = lane.run("abandoned", SHORT, job);
-        // Cancelled at its first rest, or overdue already on a loaded machine.
+        // The call is cancelled at its first await, or is already overdue on a loaded machine.
         let gone = timeout(Duration::ZERO, call).await;
         assert!(!matches!(gone, Ok(Ok(_))));
     }
@@ -138,7 +138,7 @@ async fn a_cancelled_caller_leaves_its_job_running_and_the_deadline_stands() {
 }
 
 #[tokio::test]
-async fn a_panic_is_reported_and_the_lane_lives_on() {
+async fn job_panic_is_reported_and_the_worker_survives() {
     let lane = Lane::new("lane-test");
     let err = lane.run("breaking", LONG, || -> u32 { panic!("bad {}", 7) }).await.unwrap_err();
     assert_eq!(err.to_string(), "breaking panicked: bad 7");
@@ -146,11 +146,11 @@ async fn a_panic_is_reported_and_the_lane_lives_on() {
 }
 
 #[tokio::test]
-async fn dropping_a_lane_does_not_wait_for_its_job() {
+async fn dropping_the_worker_does_not_wait_for_its_job() {
     let lane = Lane::new("lane-test");
     let (release, job) = blocked();
     assert!(lane.run("stuck", SHORT, job).await.is_err());
     drop(lane);
-    // Here the job is still blocked: the drop above would never have returned.
+    // The job is still blocked here, so a drop that waited for it would never have returned.
     release.send(()).unwrap();
 }

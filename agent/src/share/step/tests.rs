@@ -8,10 +8,10 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Only a hang takes this long.
+/// A timeout that only a hung test reaches.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A kernel that answers as it was told, and remembers what it was asked to do.
+/// A fake kernel that returns scripted results and records the calls.
 #[derive(Default)]
 struct Fake {
     state: Mutex<State>,
@@ -19,17 +19,17 @@ struct Fake {
 
 #[derive(Default)]
 struct State {
-    /// What is mounted, the topmost last.
+    /// The mount stack, with the topmost mount last.
     mounts: Vec<Mount>,
-    /// What a probe of the topmost answers; none: it is well.
+    /// Error that probes return, or `None` if they succeed.
     probe: Option<Errno>,
-    /// What the next mounts answer; then they work.
+    /// Errors for the next mount calls. Once it is empty, they succeed.
     answers: VecDeque<Errno>,
     done: Vec<&'static str>,
     ids: u64,
-    /// A mount waits here for its answer.
+    /// If set, the next mount call blocks on this channel.
     gate: Option<mpsc::Receiver<()>>,
-    /// A probe waits here for its answer.
+    /// If set, the next probe blocks on this channel.
     probe_gate: Option<mpsc::Receiver<()>>,
 }
 
@@ -117,7 +117,7 @@ impl Resolver for Names {
     }
 }
 
-/// A share whose server listens on 127.0.0.1 alone.
+/// Fixture: a share whose server listens only on 127.0.0.1.
 struct Given {
     _dir: tempfile::TempDir,
     _server: std::net::TcpListener,
@@ -166,7 +166,7 @@ fn source(share: &Share) -> String {
 }
 
 #[tokio::test]
-async fn an_absent_share_is_told_and_then_mounted_once() {
+async fn absent_share_is_reported_and_then_mounted_once() {
     let given = Given::a_share();
     let step = given.step(&["127.0.0.1"]);
     let fault = step.look().await.unwrap_err();
@@ -178,14 +178,14 @@ async fn an_absent_share_is_told_and_then_mounted_once() {
 }
 
 #[tokio::test]
-async fn anything_mounted_there_counts_as_the_share() {
+async fn any_working_mount_at_the_mountpoint_counts_as_the_share() {
     let given = Given::a_share().mounted("tmpfs", "something", None);
     assert_eq!(given.step(&[]).act().await.unwrap().mount.fstype, "tmpfs");
     assert_eq!(given.kernel.done(), [""; 0]);
 }
 
 #[tokio::test]
-async fn every_address_is_tried_in_turn() {
+async fn mount_tries_every_address_in_turn() {
     let given = Given::a_share();
     given.step(&["127.0.0.2", "127.0.0.1"]).act().await.unwrap();
     assert_eq!(given.kernel.done(), ["create", "mount"]);
@@ -205,7 +205,7 @@ async fn given_nothing_answers() -> Fault {
 }
 
 #[tokio::test]
-async fn a_connection_that_mount_loses_leads_to_the_next_address_and_a_wrong_password_does_not() {
+async fn mount_fails_on_a_reset_connection_and_does_not_retry_a_wrong_password() {
     let given = Given::a_share();
     given.kernel.state().answers.push_back(Errno::CONNRESET);
     given.step(&["127.0.0.1", "127.0.0.1"]).act().await.unwrap_err();
@@ -216,9 +216,9 @@ async fn a_connection_that_mount_loses_leads_to_the_next_address_and_a_wrong_pas
     assert_eq!(given.kernel.state().answers.len(), 1, "asked once");
 }
 
-/// The kernel says for ever that the host is down: only a new mount tells that it is the password.
+/// After a password change the old mount only ever reports `EHOSTDOWN`. Only a new mount reveals the real cause.
 #[tokio::test]
-async fn a_dead_mount_whose_password_was_changed_is_told_by_a_fresh_one() {
+async fn remounting_a_dead_mount_reveals_a_changed_password() {
     let given = Given::a_share();
     given.step(&["127.0.0.1"]).act().await.unwrap();
     given.kernel.state().probe = Some(Errno::HOSTDOWN);
@@ -229,7 +229,7 @@ async fn a_dead_mount_whose_password_was_changed_is_told_by_a_fresh_one() {
 }
 
 #[tokio::test]
-async fn each_errno_of_mount_reaches_the_caller() {
+async fn each_mount_errno_reaches_the_caller_as_its_reason() {
     for (errno, reason) in [
         (Errno::NODEV, Reason::ShareNoCifs),
         (Errno::PERM, Reason::SharePermission),
@@ -246,7 +246,7 @@ async fn each_errno_of_mount_reaches_the_caller() {
 }
 
 #[tokio::test]
-async fn a_name_that_does_not_resolve_and_a_missing_password_are_told_apart() {
+async fn unresolved_name_and_missing_password_have_different_reasons() {
     let mut given = Given::a_share();
     given.share.host = "box.invalid".into();
     let fault = given.step(&[]).act().await.unwrap_err();
@@ -258,7 +258,7 @@ async fn a_name_that_does_not_resolve_and_a_missing_password_are_told_apart() {
 }
 
 #[tokio::test]
-async fn our_dead_mount_is_detached_and_mounted_anew() {
+async fn own_dead_mount_is_detached_and_remounted() {
     let given = Given::a_share().mounted("cifs", "//box.test/backup/", Some(Errno::HOSTDOWN));
     let step = given.step(&["127.0.0.1"]);
     assert_eq!(step.look().await.unwrap_err().reason, Reason::ShareDead);
@@ -267,7 +267,7 @@ async fn our_dead_mount_is_detached_and_mounted_anew() {
 }
 
 #[tokio::test]
-async fn our_dead_mount_stays_while_its_server_cannot_be_reached() {
+async fn own_dead_mount_is_kept_while_its_server_is_unreachable() {
     let given = Given::a_share().mounted("cifs", "//box.test/backup", Some(Errno::HOSTDOWN));
     let fault = given.step(&["127.0.0.2"]).act().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareUnreachable);
@@ -275,7 +275,7 @@ async fn our_dead_mount_stays_while_its_server_cannot_be_reached() {
 }
 
 #[tokio::test]
-async fn a_mount_below_the_dead_one_is_not_mounted_over() {
+async fn mount_under_the_dead_one_is_not_mounted_over() {
     let given = Given::a_share().mounted("tmpfs", "below", None).mounted(
         "cifs",
         "//box.test/backup",
@@ -286,7 +286,7 @@ async fn a_mount_below_the_dead_one_is_not_mounted_over() {
 }
 
 #[tokio::test]
-async fn foreign_and_refusing_mounts_are_left_alone() {
+async fn foreign_mounts_and_mounts_that_deny_access_are_left_alone() {
     for (fstype, source, errno, reason, advice) in [
         ("fuse", "//box.test/backup", Errno::IO, Reason::ShareDead, "did not mount it"),
         ("cifs", "//other/backup", Errno::IO, Reason::ShareDead, "did not mount it"),
@@ -304,7 +304,7 @@ async fn foreign_and_refusing_mounts_are_left_alone() {
 }
 
 #[tokio::test]
-async fn a_mount_that_hangs_is_told_and_found_when_it_comes_back() {
+async fn hung_mount_call_is_reported_and_its_mount_found_when_it_returns() {
     let given = Given::a_share();
     let (release, gate) = mpsc::channel();
     given.kernel.state().gate = Some(gate);
@@ -326,11 +326,11 @@ async fn a_mount_that_hangs_is_told_and_found_when_it_comes_back() {
 }
 
 #[tokio::test]
-async fn what_hangs_is_told_from_what_cannot_be_reached() {
+async fn hung_share_is_distinguished_from_an_unreachable_server() {
     for (addresses, source, reason) in [
         (["127.0.0.1"], "//box.test/backup", Reason::ShareHung),
         (["127.0.0.2"], "//box.test/backup", Reason::ShareUnreachable),
-        // Of what somebody else mounted, our share's server says nothing.
+        // The reachability of the configured server says nothing about a foreign mount.
         (["127.0.0.2"], "//other.test/share", Reason::ShareHung),
     ] {
         let given = Given::a_share();
@@ -349,7 +349,7 @@ async fn what_hangs_is_told_from_what_cannot_be_reached() {
 }
 
 #[tokio::test]
-async fn preflight_asks_everything_and_mounts_nothing() {
+async fn preflight_tests_the_addresses_without_mounting() {
     let given = Given::a_share();
     given.step(&["127.0.0.2", "127.0.0.1"]).preflight().await.unwrap();
     let fault = given.step(&["127.0.0.2"]).preflight().await.unwrap_err();
@@ -358,10 +358,10 @@ async fn preflight_asks_everything_and_mounts_nothing() {
 }
 
 proptest! {
-    /// Whatever is mounted and whatever it answers: only our own dead mount is ever detached, and nothing is
-    /// ever mounted over anything.
+    /// For any existing mount and probe result, only the agent's own dead mount is detached, and nothing is mounted
+    /// over another mount.
     #[test]
-    fn only_our_own_dead_mount_is_touched(
+    fn only_the_agents_own_dead_mount_is_detached(
         fstype in "cifs|smb3|fuse|tmpfs",
         source in "//box\\.test/backup/?|//box\\.test/other|none",
         errno in prop::sample::select(vec![None, Some(Errno::IO), Some(Errno::ACCESS), Some(Errno::MFILE), Some(Errno::STALE)]),

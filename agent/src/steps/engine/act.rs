@@ -1,4 +1,4 @@
-//! Brings about what was decided.
+//! Applies the decision of the `engine` step.
 
 use std::time::Instant;
 
@@ -27,7 +27,7 @@ impl EngineStep {
     pub(super) async fn make_so(self, seen: Seen) -> Result<String, Fault> {
         let displaced = self.keeper.displaced(&seen).await;
         if displaced.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
-            // Where it cannot be had, the rest says so.
+            // Ignore a failed download here, because the check below reports the missing binary.
             let _ = self.server.fetch(&seen).await;
         }
         let (step, known) = (self.clone(), seen.clone());
@@ -70,7 +70,7 @@ impl EngineStep {
                 let ends_turn = run.ends_turn;
                 let done = self.run_by(*run, next, &seen).await;
                 if ends_turn {
-                    // Last: a share that cannot be written must not keep the engine from its peers.
+                    // Release the join slot last, so that an unwritable share does not keep the engine from its peers.
                     let node = self.settings.node.clone();
                     self.turn(&seen, move |secrets| secrets.end_turn(&node)).await?;
                 }
@@ -95,7 +95,7 @@ impl EngineStep {
         self.keeper.update(dir, move |secrets| Ok(change(secrets))).await
     }
 
-    /// Lets the engine run by this plan, tested, written and read.
+    /// Validates and writes the configuration, requests a run from the supervisor, and then performs `next`.
     async fn run_by(&self, run: Run, next: Next, seen: &Seen) -> Result<String, Fault> {
         let step = self.clone();
         let (run, draft) = off_thread(move || step.prepare(run)).await?;
@@ -108,7 +108,7 @@ impl EngineStep {
         })
         .await?;
         if seen.engine.pid.is_none() {
-            // So that its start is certainly later than the file, and it need not be told to read that again.
+            // Make the start time clearly later than the file's timestamp, so that no reload is needed afterwards.
             tokio::time::sleep(FILE_CLOCK.unsigned_abs()).await;
             if let Some(founder) = run.after {
                 until_listens(founder).await;
@@ -137,7 +137,7 @@ impl EngineStep {
         }
     }
 
-    /// Notes what is to be noted before a run, and writes a draft of the configuration.
+    /// Persists the state that must exist before a start, and writes a draft of the configuration.
     fn prepare(&self, run: Run) -> Result<(Run, Draft), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
         if let Err(fault) = self.versions.supported(&run.planned.command.program, EngineKind::NatsServer)
@@ -150,18 +150,18 @@ impl EngineStep {
         }
         run.limits.freeze(&self.settings)?;
         self.certificates.keep()?;
-        // The configuration may name it.
+        // The configuration may include the client gate file, so it must exist.
         Door::new(&self.settings).hang()?;
         let draft = run.planned.write_draft()?;
         Ok((run, draft))
     }
 
-    /// Lets the server `pid` read `config`; its file then holds what is planned, for its next start.
+    /// Reloads the server `pid` with `config`, and then writes the `planned` configuration for its next start.
     async fn tell(&self, pid: u32, config: Config, planned: Planned) -> Result<(), Fault> {
         let passing = Planned { text: config.clone(), ..planned.clone() };
         let behind = BehindFile::new(&self.settings);
         off_thread(move || {
-            // It speaks of what was read before.
+            // The pending-routes record refers to the previously loaded configuration.
             behind.remove()?;
             passing.write()
         })

@@ -1,7 +1,7 @@
-//! What is next for the engine, by what should be, what is, and what was done last. Pure.
+//! Decides the next action for the engine from the desired state, the actual state and the previous actions. Pure.
 //!
-//! A server is told to read its configuration only where it answers, for an earlier one would die of the signal; only
-//! where it has not read it already, as far as that can be known; and not for the URLs of routes that stand
+//! A server is reloaded only after it has responded, because the signal kills a server that is still starting. It is
+//! not reloaded if it is known to have the configuration already, or only to change the URLs of established routes
 //! ([`routes`]).
 
 use std::time::{Duration, Instant};
@@ -24,41 +24,42 @@ use crate::node::{ChildView, Limits};
 use crate::settings::EngineKind;
 use crate::steps::Verdict;
 
-/// The times of files lag behind the clock by some milliseconds.
+/// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
 pub(super) const FILE_CLOCK: SignedDuration = SignedDuration::from_millis(50);
-/// After a reload the next looks show whether it helped.
+/// Minimum delay before another reload for an unreachable JetStream API. It lets the next probes show whether the last
+/// reload helped.
 const RELOAD_PAUSE: Duration = Duration::from_secs(10);
 
-/// What was done last.
+/// In-memory record of the step's previous actions.
 #[derive(Clone, Default)]
 pub(super) struct Memory {
     asked: Option<Asked>,
-    /// The process that has certainly read a configuration, and that configuration.
+    /// The pid and configuration of the last confirmed configuration load.
     loaded: Option<(u32, Config)>,
-    /// When a server was last told to read its configuration.
+    /// Time of the last reload signal.
     signalled: Option<Instant>,
-    /// The process whose routes were replaced.
+    /// Pid of the server whose routes were switched to the new password.
     renewed: Option<u32>,
-    /// The process that was last told to make way for NimsForest, or for the server in its place, and when.
+    /// Pid and time of the last request to switch between NimsForest and the standby server.
     made_way: Option<(u32, Instant)>,
 }
 
-/// What was asked of the supervisor.
+/// A request sent to the supervisor.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Asked {
-    /// A run by this command and this configuration, which was tested.
+    /// Run this command with this validated configuration.
     Run(Box<Planned>),
-    /// That it does not run.
+    /// Stop the engine.
     Stop,
 }
 
 impl Memory {
-    /// Was the supervisor asked for anything in this life?
+    /// Returns whether this run of the agent has sent any request to the supervisor.
     pub(super) fn has_asked(&self) -> bool {
         self.asked.is_some()
     }
 
-    /// By what a server was asked to run last.
+    /// Returns the launch spec of the last request, if that was a request to run.
     pub(super) fn planned(&self) -> Option<Planned> {
         match &self.asked {
             Some(Asked::Run(planned)) => Some((**planned).clone()),
@@ -66,28 +67,29 @@ impl Memory {
         }
     }
 
-    /// The supervisor was asked for this.
+    /// Records a request to the supervisor.
     pub(super) fn asks(&mut self, asked: Asked) {
         self.asked = Some(asked);
     }
 
-    /// A server is being told to read its configuration.
+    /// Records that a reload signal is being sent.
     pub(super) fn signals(&mut self, now: Instant) {
         self.signalled = Some(now);
     }
 
-    /// The server `pid` has read `config`.
+    /// Records that the server `pid` has loaded `config`.
     pub(super) fn has_read(&mut self, pid: u32, config: Config) {
         self.loaded = Some((pid, config));
     }
 
-    /// The process `pid` was told to make way.
+    /// Records a request to replace the process `pid`.
     pub(super) fn makes_way(&mut self, pid: u32, now: Instant) {
         self.made_way = Some((pid, now));
     }
 
-    /// Was a route of the running server missing after the old password had gone? Then it lists the new alone, for as
-    /// long as it lives or the rotation lasts. `pid`: the server, while the old one is refused.
+    /// Returns whether the server has been missing a route since the old password was revoked. It then lists only the
+    /// new password until it exits or the rotation ends. `pid` is the running server, or `None` outside that stage of a
+    /// rotation.
     pub(super) fn is_renewed(&mut self, pid: Option<u32>, all_stand: bool) -> bool {
         if self.renewed != pid || pid.is_none() {
             self.renewed = pid.filter(|_| !all_stand);
@@ -103,84 +105,85 @@ impl Memory {
 pub(super) struct Inputs<'a> {
     pub(super) now: Instant,
     pub(super) child: ChildView,
-    /// The same where it is a nats-server of ours that answers.
+    /// The engine's pid, if it is a nats-server configured by the agent and it responds.
     pub(super) server: Option<u32>,
-    /// The version that the process tells which answers.
+    /// The NATS version and engine kind of the responding process.
     pub(super) version: Option<(Version, EngineKind)>,
-    /// When the server has read its configuration, as it says.
+    /// The time of the last configuration load, as reported by the server.
     pub(super) loaded: Option<Timestamp>,
-    /// Has it a route to every node that it could have one to?
+    /// Whether the server has a route to every reachable node.
     pub(super) all_stand: bool,
-    /// It follows a meta leader that its clients cannot ask.
+    /// Whether the server follows a meta leader but its JetStream API is unreachable.
     pub(super) is_deaf: bool,
-    /// Where a run is wanted, what bears on it.
+    /// Further inputs that apply if the engine should run.
     pub(super) run: Found<'a>,
 }
 
-/// By what the process that runs was started.
+/// How the running process's launch options compare with the current configuration.
 #[derive(Default)]
 pub(super) enum Origin {
-    /// By what is configured now, which is to be noted.
+    /// The process was started with the current options. The digest is persisted.
     Fits(Started),
-    /// By something else.
+    /// The process was started with different options.
     #[default]
     Differs,
-    /// By nothing that is planned here: a NimsForest of which this node does not know yet whether it is to run it.
+    /// There is nothing to compare, as with a NimsForest process on a node that does not know yet whether it should run
+    /// it.
     Unplanned,
 }
 
-/// What bears on a run.
+/// The actual state that matters when the engine should run.
 #[derive(Default)]
 pub(super) struct Found<'a> {
-    /// Why nobody can be the one who runs it.
+    /// The error if the service user cannot be used.
     pub(super) no_account: Option<Fault>,
-    /// Since when the configuration is written as it should be; `None`: it is not.
+    /// Time at which the desired configuration was written, or `None` if the file differs from it.
     pub(super) written: Option<Timestamp>,
-    /// What the file holds instead, as this agent wrote it, and since when.
+    /// The previous configuration from this agent and its write time, if the file still holds it.
     pub(super) before: Option<(Config, Timestamp)>,
-    /// It is noted that the process has read all of it but the routes.
+    /// Whether the process is recorded as having loaded the whole configuration except the routes.
     pub(super) is_behind: bool,
     pub(super) origin: Origin,
-    /// Why a program that is to run may not serve the store.
+    /// The reason why a desired binary must not use the store.
     pub(super) withheld: Option<Fault>,
-    /// Why the process is to make way for the next.
+    /// The reason to restart the process, if any.
     pub(super) renewal: Option<Renewal>,
-    /// A restart that a person wanted is done.
+    /// Whether a restart requested by the operator has completed.
     pub(super) is_restarted: bool,
-    /// On the node that is to run NimsForest: how far it is.
+    /// The state of the NimsForest startup, on the node that should run NimsForest.
     pub(super) swap: Option<swap::Inputs<'a>>,
 }
 
-/// What becomes of the process that runs once all is ready for the next.
+/// The action to take on the running process once the configuration is ready.
 #[derive(Clone)]
 pub(super) enum Next {
-    /// It goes on.
+    /// Leave the process running.
     GoOn,
-    /// This server reads its configuration: this one, so that it closes no route that stands.
+    /// Reload the server with this configuration, which is chosen so that no established route is closed.
     Tell(u32, Config),
-    /// It makes way for the next.
+    /// Restart the process.
     Renew(Renewal),
-    /// This server makes the store ready and makes way for NimsForest.
+    /// Prepare the store through this standby server, and then replace the server with NimsForest.
     Swap(u32),
-    /// This NimsForest does not come to work, and makes way for the server.
+    /// Replace this NimsForest process with the standby server, because it failed to become operational.
     End(u32, String),
 }
 
-/// What an agent that comes after this one is to know.
+/// A fact to persist for later runs of the agent.
 pub(super) enum Note {
-    /// How much the engine may store.
+    /// The engine's storage limits.
     Limits(Limits),
-    /// By which certificate it is known.
+    /// The engine's certificate.
     Certificate,
-    /// How far this node has come in this founding.
+    /// The bootstrap id and this node's join phase.
     Phase(String, Phase),
-    /// The process was started by this.
+    /// The pid and the digest of the options that it was started with.
     Started(u32, Started),
-    /// The process has read all of this but the routes.
+    /// The process has loaded all of this configuration except the routes.
     Behind(u32, Config),
-    /// Such a server writes into the store.
+    /// The version and kind of the server that writes to the store.
     Version(Version, EngineKind),
-    /// The restart that was wanted is done.
+    /// The requested restart has completed.
     Restarted,
 }
 
@@ -191,7 +194,7 @@ pub(super) fn decide(
 ) -> (Verdict<Next>, Vec<Note>) {
     let child = inputs.child;
     let due = |reason, message: &str| Verdict::Due(Fault::new(reason, message), Next::GoOn);
-    // At the first chance: by it others are kept from the store.
+    // Persist the version as early as possible, because it keeps older servers off the store.
     let mut notes: Vec<_> =
         inputs.version.iter().map(|(version, kind)| Note::Version(*version, *kind)).collect();
     let is_stopped = memory.asked == Some(Asked::Stop);
@@ -204,7 +207,7 @@ pub(super) fn decide(
             Verdict::Waits(fault.clone())
         }
         Wanted::Displaced(fault) => Verdict::Due(fault.clone(), Next::GoOn),
-        // A supervisor would start it again by itself.
+        // Send an explicit stop, because the supervisor would otherwise restart the engine.
         Wanted::Hold(fault) if matches!(memory.asked, Some(Asked::Run(_))) && child.pid.is_none() => {
             Verdict::Due(fault.clone(), Next::GoOn)
         }
@@ -228,15 +231,15 @@ fn decide_run(inputs: &Inputs<'_>, run: &Run, memory: &mut Memory, notes: &mut V
     let missing = if run.ends_turn {
         "the engine has joined, and its turn is not ended yet"
     } else if let Some(fault) = &found.no_account {
-        // Said beside an engine that runs, too: it is not to be ended for one that cannot start.
+        // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
         return Verdict::Waits(fault.clone());
     } else if !is_asked || found.written.is_none() || inputs.child.stopped {
-        // Stopped: by the driver, while the node was taken out.
+        // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
         "the engine does not run by its present configuration yet"
     } else if matches!(run.note, Some((_, Phase::Founding | Phase::Joining))) {
         "the engine is to join anew"
     } else {
-        // Lost ones are noted again.
+        // Persist these again in case their files were lost.
         notes.extend([Note::Limits(run.limits), Note::Certificate]);
         notes.extend(run.note.iter().map(|(founding, phase)| Note::Phase(founding.clone(), *phase)));
         return of_process;
@@ -245,7 +248,7 @@ fn decide_run(inputs: &Inputs<'_>, run: &Run, memory: &mut Memory, notes: &mut V
     Verdict::Due(Fault::new(Reason::EngineStarting, missing), next)
 }
 
-/// What becomes of the process that runs, where all else is as it should be.
+/// Decides what to do with the running process, assuming that everything else is in sync.
 fn decide_process(
     inputs: &Inputs<'_>,
     run: &Run,
@@ -257,7 +260,7 @@ fn decide_process(
         notes.push(Note::Restarted);
     }
     let waits = |renewal: &&Renewal| matches!(renewal.next, renewal::Next::Wait(_));
-    // What could not be started again is not ended.
+    // Never stop a process that could not be started again.
     if let Some(renewal) =
         found.renewal.as_ref().filter(|renewal| !waits(renewal) && found.withheld.is_none())
     {
@@ -278,7 +281,7 @@ fn decide_process(
             format!("{}; the engine that runs (pid {pid}) goes on, and must not end", fault.message);
         return Verdict::Waits(Fault { message, ..fault.clone() });
     }
-    // One that waits for its turn is told of its peers like any other.
+    // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
     if let Some(renewal) = &found.renewal {
         return Verdict::Waits(renewal.fault.clone());
     }
@@ -308,7 +311,7 @@ fn restart_needed(pid: u32) -> Fault {
     Fault::new(Reason::EngineRestartNeeded, message)
 }
 
-/// Is the server `pid` to read its configuration?
+/// Returns a reload decision if the server `pid` needs one.
 fn tell(
     inputs: &Inputs<'_>,
     planned: &Planned,
@@ -331,7 +334,7 @@ fn tell(
     Some(Verdict::Due(fault, Next::Tell(pid, config)))
 }
 
-/// Is it not certain that the server has read what it should of its configuration?
+/// Returns whether the server may not have loaded the required parts of its configuration.
 fn is_unread(
     inputs: &Inputs<'_>,
     planned: &Planned,
@@ -343,7 +346,7 @@ fn is_unread(
         if inputs.all_stand && inputs.run.is_behind {
             return false;
         }
-        // Only until it is known once: clocks are set, and then they tell nothing.
+        // Compare timestamps only until the loaded configuration is known, because the clock may be adjusted later.
         let written = inputs.run.written.map(|since| (&planned.text, since));
         let before = inputs.run.before.as_ref().map(|(text, since)| (text, *since));
         let has_read = |(_, since): &(&Config, Timestamp)| {

@@ -1,5 +1,4 @@
-//! What is: of the engine's process, as it was seen, and what bears on its run of this machine's own files. Writes
-//! nothing.
+//! Collects the engine's actual state from the observed process and the local files. Writes nothing.
 
 use std::path::Path;
 use std::time::Instant;
@@ -17,13 +16,13 @@ use crate::jetstream::version::needs_door;
 use crate::node::Seen;
 use crate::settings::EngineKind;
 
-/// So many looks in a row show a server that is deaf, rather than a leader that is just being replaced.
+/// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const DEAF_LOOKS: u32 = 2;
-/// So many looks in a row show that a route is missing, rather than that a node has just started.
+/// Consecutive probes without a route before it counts as missing. Fewer may only mean that a node has just started.
 const ROUTELESS_LOOKS: u32 = 3;
 
 impl EngineStep {
-    /// What should be with it.
+    /// Returns the engine's desired state.
     pub(super) fn wanted(&self, seen: &Seen) -> Result<Wanted, Fault> {
         let record = seen.record();
         let accepted = record.is_some_and(|record| record.progress().stage == Stage::Accepted);
@@ -36,7 +35,8 @@ impl EngineStep {
         wanted(&self.settings, server, seen, renewed, &self.certificates)
     }
 
-    /// As the server that runs, or as the one that is to run: a newer one may stand in its place, and wait for its turn.
+    /// Returns whether the client gate is needed. The running server's version takes precedence, because a newer binary
+    /// may already be installed and waiting for a restart.
     fn has_door(&self, program: &Path, seen: &Seen) -> Result<bool, Fault> {
         let answers = seen.runs_server(&self.settings) && seen.view.answers == seen.engine.pid;
         let version = match seen.view.version.filter(|_| answers) {
@@ -46,7 +46,7 @@ impl EngineStep {
         Ok(version.is_some_and(needs_door))
     }
 
-    /// What is, beside what is wanted.
+    /// Collects the actual state to compare with `wanted`.
     pub(super) fn found<'a>(&self, seen: &'a Seen, wanted: &Wanted) -> Result<Inputs<'a>, Fault> {
         let (view, settings) = (&seen.view, &*self.settings);
         let answers = seen.engine.pid.filter(|pid| view.answers == Some(*pid));
@@ -94,7 +94,7 @@ impl EngineStep {
     }
 }
 
-/// Has the engine a route to every node that it could have one to?
+/// Returns whether the engine has a route to every reachable node.
 fn all_stand(seen: &Seen) -> bool {
     seen.routeless.is_none_or(|(looks, _)| looks < ROUTELESS_LOOKS)
 }

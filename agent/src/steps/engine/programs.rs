@@ -1,4 +1,4 @@
-//! Which programs take turns on the store, and whether each may.
+//! Selects the binaries that run on the store, and checks that each is allowed to use it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,11 +16,11 @@ use crate::node::Seen;
 use crate::settings::EngineKind;
 use crate::steps::disk::off_thread;
 
-/// One that has not answered for so long is not waited for.
+/// Maximum wait for a running NimsForest to report its embedded server version.
 const ANSWERS: Duration = Duration::from_secs(60);
 
 impl EngineStep {
-    /// The nats-server that is to run. In NimsForest's place not every one may.
+    /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
     pub(super) fn program(&self, seen: &Seen) -> Result<PathBuf, Fault> {
         if self.settings.engine.kind == EngineKind::NatsServer {
             return Ok(self.settings.engine.binary.clone());
@@ -41,10 +41,11 @@ impl EngineStep {
         Ok(path)
     }
 
-    /// Which NATS server the running NimsForest says that it has inside.
+    /// Returns the embedded NATS server version that the running NimsForest reports.
     ///
     /// # Errors
-    /// `engine_starting` while it is yet to tell an agent that has just begun: no other server may take its place before.
+    /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
+    /// may replace NimsForest until it is known.
     fn told(&self, seen: &Seen) -> Result<Option<Version>, Fault> {
         let Some(pid) = seen.engine.pid.filter(|_| !seen.runs_server(&self.settings)) else {
             return Ok(None);
@@ -60,7 +61,7 @@ impl EngineStep {
         Ok(None)
     }
 
-    /// May each program that is to run serve the store?
+    /// Checks that each binary in `run` is allowed to use the store.
     pub(super) fn admits(&self, run: &Run) -> Result<(), Fault> {
         let server = &run.planned.command.program;
         match (self.settings.engine.kind, &run.application) {
@@ -72,7 +73,8 @@ impl EngineStep {
         }
     }
 
-    /// NimsForest without a server that could make its store ready: it is never started by itself again.
+    /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
+    /// prepare its store.
     pub(super) async fn start_alone(&self, planned: Planned, fault: &Fault) -> Result<String, Fault> {
         let written = planned.clone();
         off_thread(move || written.write()).await?;
@@ -100,9 +102,9 @@ mod tests {
     use crate::share::lane::Lane;
     use crate::steps::{Registrar, SecretsKeeper, ServerProgram};
 
-    /// Its file tells no version, and no agent has heard of one.
+    /// The version cannot be read from the NimsForest binary, and no previous agent run has recorded it.
     #[test]
-    fn beside_a_nimsforest_that_runs_no_server_of_another_version_is_asked_for() {
+    fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::write(at("forest"), "nobody can tell").unwrap();

@@ -1,4 +1,4 @@
-//! Another process in the engine's place: because a person wants it, or because this one is of no use any more.
+//! Restarts the engine, either at the operator's request or because it is hung or its store has failed.
 
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -23,27 +23,27 @@ use crate::jetstream::monitor::{Jsz, Monitor};
 use crate::node::{Ailment, Illness, Seen};
 use crate::steps::disk::off_thread;
 
-/// So much must be possible to write before a server is started on a disk that failed.
+/// Number of bytes that must be writable before a server is restarted after a disk failure.
 const ROOM: usize = 1 << 20;
-/// How long others wait for the next engine before they take their turn: longer than an election.
+/// Maximum wait for the new engine before other nodes may restart theirs. It is longer than an election.
 const BACK: Duration = Duration::from_secs(45);
 const PAUSE: Duration = Duration::from_millis(250);
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// The engine's process is to make way for the next.
+/// A pending restart of the engine.
 #[derive(Debug, Clone)]
 pub(super) struct Renewal {
     pid: u32,
-    /// Of what it is of no use; `None`: a person wants it.
+    /// The failure that requires the restart, or `None` if the operator requested it.
     illness: Option<Illness>,
-    /// In which turn.
+    /// Whether the restart may proceed now or must wait for other nodes.
     pub(super) next: Next,
-    /// What is said of it.
+    /// The fault that is reported while the restart is pending.
     pub(super) fault: Fault,
 }
 
 impl Renewal {
-    /// A person wants the process `pid` restarted.
+    /// Returns an operator-requested restart of the process `pid`.
     pub(super) fn asked(pid: u32) -> Self {
         let fault = Fault::new(Reason::EngineStarting, "the engine is to be restarted");
         Self { pid, illness: None, next: Next::Go, fault }
@@ -51,7 +51,7 @@ impl Renewal {
 }
 
 impl EngineStep {
-    /// Is the engine's process to make way? And is a restart done that a person wanted? Writes nothing.
+    /// Returns the pending restart, if any, and whether an operator-requested restart has completed. Writes nothing.
     pub(super) fn renewal(&self, seen: &Seen) -> Result<(Option<Renewal>, bool), Fault> {
         let wanted = RestartFile::new(&self.settings).read();
         if let Some(pid) = seen.engine.pid.filter(|pid| wanted.as_ref().is_some_and(|it| it.engine == *pid)) {
@@ -74,7 +74,8 @@ impl EngineStep {
         Ok((None, seen.engine.pid.is_some() && wanted.as_ref().is_some_and(witness_is_new)))
     }
 
-    /// One that says nothing is missing already; one whose store failed may still be counted on.
+    /// Decides when to restart. An unresponsive engine restarts at once because it is already down. Any other may still
+    /// be needed for the quorum.
     fn next(&self, seen: &Seen, ailing: &Ailment) -> Result<Next, Fault> {
         if ailing.illness == Illness::Silent {
             return Ok(Next::Go);
@@ -95,7 +96,7 @@ impl EngineStep {
         }))
     }
 
-    /// Has the process make way; the supervisor, which has its command already, starts the next.
+    /// Stops the process. The supervisor already has the command and starts the next one.
     pub(super) async fn renew(&self, seen: &Seen, renewal: Renewal) -> Result<String, Fault> {
         let Renewal { pid, illness, next, .. } = renewal;
         match illness {
@@ -114,8 +115,8 @@ impl EngineStep {
         }
     }
 
-    /// The witness, where a restart changes anything of it: its program, its user or its configuration. Each end of it may cost
-    /// the group an election.
+    /// Returns the witness's pid if a restart would change its binary, user or configuration. It is not restarted
+    /// otherwise, because each restart may cause an election.
     fn witness_behind(&self, seen: &Seen) -> Option<u32> {
         let account = Account::of(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
@@ -157,7 +158,8 @@ impl EngineStep {
         Ok(format!("the engine (pid {pid}) was of no use, and was started anew"))
     }
 
-    /// Ends the process, killed where it does not listen; with `leave` for its clients to go elsewhere first.
+    /// Stops the process, killing it if necessary. With `leave`, it first enters lame duck mode so that clients can
+    /// move.
     async fn make_way(&self, pid: u32, leave: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
         if !(leave && lame_duck::retire(pid, &log).await) {
@@ -165,8 +167,8 @@ impl EngineStep {
         }
     }
 
-    /// Waits until another process than `pid` has JetStream, and a leader where there was one; not for ever, for a
-    /// large store takes its time.
+    /// Waits until a process other than `pid` serves JetStream and, if `led` is set, has a meta leader. The wait is
+    /// limited, because a large store takes a long time to load.
     async fn until_back(&self, pid: u32, led: bool) {
         let Ok(monitor) = Monitor::new(ANSWER) else { return };
         let serves =
@@ -181,7 +183,7 @@ impl EngineStep {
     }
 }
 
-/// Writes for a try into the store's directory, and leaves nothing there.
+/// Tests that the store directory is writable, leaving no file behind.
 fn write_some(dir: &Path) -> Result<(), Fault> {
     let written = tempfile::tempfile_in(dir).and_then(|mut file| {
         file.write_all(&vec![1; ROOM])?;

@@ -1,8 +1,8 @@
-//! NimsForest and the nats-server that stands in its place take turns as the engine's process.
+//! Switches the engine process between NimsForest and its standby server.
 //!
-//! NimsForest starts on no store that it has served before: consumers of the start before are in its way. So it is only
-//! ever started from a server that runs on the same store, under the same name, and has deleted them; and however it
-//! ends, the supervisor brings that server back at once.
+//! NimsForest cannot start on a store that it has used before, because the consumers from its previous run are in the
+//! way. It is therefore always started from a standby server that uses the same store and server name and has deleted
+//! those consumers. Whenever NimsForest exits, the supervisor immediately starts the standby server again.
 
 use std::time::{Duration, Instant};
 
@@ -21,42 +21,43 @@ use crate::nimsforest::streams;
 use crate::node::{Lives, Ruling, Seen, SysAt};
 use crate::steps::disk::off_thread;
 
-/// How long one that lives may take to come to work. It gives up by itself much sooner where JetStream does not answer.
+/// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
+/// respond.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// So often it is tried again where its configured part did not start; then it goes on without.
+/// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
 const HALF_TRIES: u32 = 3;
-/// A supervisor that was told is not told again meanwhile.
+/// Time during which a request to the supervisor is not repeated.
 const TOLD: Duration = Duration::from_secs(15);
 const ANSWER: Duration = Duration::from_secs(2);
-/// Whoever was bound to a consumer is forgotten in a moment where the process is gone.
+/// Timeout for a consumer to become unbound. That happens almost immediately once the bound process has exited.
 const UNBOUND: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What the decision rests on.
+/// Inputs of the decision to switch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Inputs<'a> {
-    /// The engine's process; `None`: none lives, or it was asked to end.
+    /// The engine's pid, or `None` if no process is running or it has been asked to stop.
     pid: Option<u32>,
-    /// It answers, and its JetStream can be changed.
+    /// Whether the server responds and its JetStream accepts changes.
     serves: bool,
     lives: &'a Lives,
     now: Instant,
 }
 
-/// What is next.
+/// The next action for the engine process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Nothing: NimsForest runs, or a process is being started.
+    /// Do nothing, because NimsForest is running or a process is being started.
     Leave,
-    /// NimsForest cannot take the server's place yet.
+    /// NimsForest cannot replace the standby server yet.
     Wait(Fault),
-    /// This server makes the store ready and makes way for NimsForest.
+    /// Prepare the store through this standby server, and then replace the server with NimsForest.
     Swap(u32),
-    /// This NimsForest does not come to work, and makes way for the server.
+    /// Replace this NimsForest process with the standby server, because it failed to become operational.
     End(u32, String),
 }
 
-/// Decides. `told`: the process that was to make way last, and when it was told to.
+/// Returns the next action. The second argument is the pid and time of the last request to replace a process.
 pub(super) fn next(inputs: &Inputs<'_>, told: Option<(u32, Instant)>) -> Next {
     let (Some(pid), lives, now) = (inputs.pid, inputs.lives, inputs.now) else { return Next::Leave };
     if told.is_some_and(|(told, at)| told == pid && now.saturating_duration_since(at) < TOLD) {
@@ -86,13 +87,14 @@ pub(super) fn next(inputs: &Inputs<'_>, told: Option<(u32, Instant)>) -> Next {
 }
 
 impl EngineStep {
-    /// What the decision rests on; `None`: NimsForest has no place here, or another node may run it.
+    /// Returns the inputs of the decision, or `None` if this node should not run NimsForest or another node may be
+    /// running it.
     pub(super) fn swap_inputs<'a>(&self, seen: &'a Seen, run: &Run) -> Option<Inputs<'a>> {
         run.application.as_ref()?;
         let may_start = match seen.rulings.latest() {
-            // Another node may run it, or it would not start yet.
+            // Another node may be running NimsForest, or it could not start yet.
             Ruling::Unknown | Ruling::Prepares => false,
-            // What was made ready for the one before is to be looked at again.
+            // Preparations made for a previous process must be checked again.
             Ruling::Runs(pid) => seen.engine.pid == Some(pid),
             Ruling::Founder | Ruling::StandsBy => true,
         };
@@ -105,7 +107,7 @@ impl EngineStep {
         Some(Inputs { pid: seen.engine.pid, serves, lives: &seen.lives, now: Instant::now() })
     }
 
-    /// Lets the server `pid` make the store ready and NimsForest take its place.
+    /// Prepares the store through the standby server `pid`, and then replaces that server with NimsForest.
     pub(super) async fn swap(&self, pid: u32, application: &Planned, seen: &Seen) -> Result<String, Fault> {
         let (written, planned) = (self.written.clone(), application.clone());
         off_thread(move || {
@@ -129,8 +131,8 @@ impl EngineStep {
         Ok(reason)
     }
 
-    /// The meta group keeps its leader while this node's server is away. Where that does not come about, the next one
-    /// waits for an election.
+    /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.
+    /// If that fails, the next process waits for an election.
     async fn let_witness_lead(&self, seen: &Seen) {
         let me = self.settings.node.as_str();
         let Some(SysAt { at, sys, witness: Some(_) }) = SysAt::of(&self.settings, seen) else { return };
@@ -148,7 +150,7 @@ impl EngineStep {
     }
 }
 
-/// Waits until nobody is bound to the consumer that NimsForest shares with nobody.
+/// Waits until no client is bound to NimsForest's exclusive consumer.
 async fn unbound(api: &Api) -> Result<(), Unanswered> {
     let begun = Instant::now();
     loop {
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nimsforest_starts_only_from_a_server_that_serves() {
+    fn nimsforest_starts_only_from_a_ready_standby_server() {
         let (lives, now) = (Lives::default(), Instant::now());
         assert_eq!(next(&inputs(&lives, now), None), Next::Swap(7));
         assert_eq!(next(&Inputs { pid: None, ..inputs(&lives, now) }, None), Next::Leave);
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_does_not_come_to_work_makes_way_and_not_for_ever() {
+    fn nimsforest_that_fails_to_start_fully_is_restarted_a_limited_number_of_times() {
         let (mut lives, now) = (Lives::default(), Instant::now());
         lives.lives(7, Said::default(), now);
         assert_eq!(next(&inputs(&lives, now), None), Next::Leave);

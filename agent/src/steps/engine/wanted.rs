@@ -1,4 +1,4 @@
-//! What should be with the engine, by the settings and what was seen. Writes nothing.
+//! Computes the engine's desired state from the settings and the observed state. Writes nothing.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,26 +19,28 @@ use crate::fault::Fault;
 use crate::node::{Limits, Seen};
 use crate::settings::{EngineKind, Settings};
 
-/// What should be with the engine.
+/// The engine's desired state.
 pub(super) enum Wanted {
     Run(Box<Run>),
-    /// NimsForest starts on an empty store, this once: for this reason no server could make its store ready later.
+    /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
+    /// restart.
     Alone(Box<Planned>, Fault),
-    /// It joins once it is its turn, which those lose who are named; it will expect so many voters, or be alone.
+    /// Acquire a join slot, revoking those of the listed nodes. The number is the expected voter count, or `None` for
+    /// an exclusive slot.
     Turn(Vec<String>, Option<usize>),
-    /// It founds the group once this node is the founder's partner.
+    /// Become the founder's bootstrap peer.
     Pair,
-    /// It is not started, for this reason; one that runs is left alone.
+    /// Do not start the engine, for this reason. A running engine is left alone.
     Hold(Fault),
-    /// It does not run, for this reason; one that runs is stopped.
+    /// Stop the engine and report this fault, because another machine has this node's id.
     Displaced(Fault),
-    /// It does not run, for this reason.
+    /// Stop the engine, for this reason.
     Stop(String),
-    /// The same, but it lets its clients go first.
+    /// Put the engine into lame duck mode and then stop it, for this reason.
     Retire(String),
 }
 
-/// The nats-server that is to run: the engine itself, or the one in NimsForest's place.
+/// The nats-server to run, either as the engine or as NimsForest's standby server.
 #[derive(Clone, Copy)]
 pub(super) struct Server<'a> {
     pub(super) program: &'a Path,
@@ -46,24 +48,24 @@ pub(super) struct Server<'a> {
     pub(super) has_door: bool,
 }
 
-/// A start, or a run, of the engine.
+/// Everything needed to start the engine or keep it running.
 pub(super) struct Run {
     pub(super) planned: Planned,
-    /// NimsForest, which takes that one's place, where this node is to run it.
+    /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
     pub(super) application: Option<Planned>,
-    /// Those that the configuration bears: worked out anew, they would follow the free space of the moment, and
-    /// no server takes other ones while it runs.
+    /// The storage limits in the configuration. They are fixed, because recomputed limits would vary with free space
+    /// and a running server rejects changes to them.
     pub(super) limits: Limits,
-    /// What is to be noted first: the founding, and how far this node has come.
+    /// The bootstrap id and phase to write to the join marker first.
     pub(super) note: Option<(String, Phase)>,
-    /// It has joined, and others may.
+    /// Whether the node has joined and must release its join slot.
     pub(super) ends_turn: bool,
-    /// It starts after the server that takes routes there.
+    /// Route address of a server that must be listening before this one starts.
     pub(super) after: Option<SocketAddr>,
 }
 
 impl Run {
-    /// The plan by which a process of this kind runs, if there is one.
+    /// Returns the launch spec for a process of this kind, if there is one.
     pub(super) fn by(&self, runs: Option<EngineKind>) -> Option<&Planned> {
         match runs? {
             EngineKind::NatsServer => Some(&self.planned),
@@ -72,11 +74,11 @@ impl Run {
     }
 }
 
-/// What should be with the engine, by the settings and what was seen. Writes nothing.
+/// Computes the engine's desired state from the settings and the observed state. Writes nothing.
 ///
 /// # Errors
-/// `engine_waits_for_registry` while neither a fresh registry nor a kept one is there; why a plan cannot be made.
-///
+/// Fails with `engine_waits_for_registry` if the registry has never been read and is not cached. Also fails if a launch
+/// spec cannot be built.
 pub(super) fn wanted(
     settings: &Settings,
     server: Result<Server<'_>, Fault>,
@@ -108,7 +110,7 @@ pub(super) fn wanted(
     let server = match server {
         Ok(server) => server,
         Err(fault) if situation.is_new() && situation.plan.engine == EnginePlan::Run => {
-            // With nobody to make up a quorum with, a lone node that expects a cluster would never elect a leader.
+            // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
             return Ok(Wanted::Alone(Box::new(plan(nimsforest::Lone::Standalone)?), fault));
         }
         Err(fault) => return Ok(Wanted::Hold(fault)),
@@ -145,7 +147,7 @@ pub(super) fn wanted(
             let tls = certificates.current(record, address)?;
             let routes = Routes { address, renewed, tls: tls.as_ref() };
             let planned = member_plan(settings, server, &situation, record, limits, routes);
-            // What is given is for the engine, and not for the server in its place.
+            // The launch options apply to the engine only, and not to a standby server.
             let is_engine = settings.engine.kind == EngineKind::NatsServer;
             let planned = if is_engine { given(planned)? } else { planned };
             let application = seen.is_active(settings).then(|| plan(nimsforest::Lone::Listen)).transpose()?;
@@ -156,10 +158,10 @@ pub(super) fn wanted(
     }
 }
 
-/// How much the engine may store: what it says itself, or what is kept. `None`: nothing is, and it runs and has not
-/// been asked yet.
+/// Returns the engine's storage limits as reported by the server, or else as persisted or derived. Returns `None` if
+/// none are persisted and the running server has not responded yet.
 fn limits(settings: &Settings, seen: &Seen) -> Result<Option<Limits>, Fault> {
-    // NimsForest's own are others, and are no configuration's.
+    // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
     let runs = seen.runs_server(settings);
     let answers = runs && seen.view.answers == seen.engine.pid;
     if let Some(limits) = seen.view.limits.filter(|_| answers) {
@@ -171,14 +173,14 @@ fn limits(settings: &Settings, seen: &Seen) -> Result<Option<Limits>, Fault> {
     }
 }
 
-/// Since when this node leaves, where nothing is left on it that has to be kept.
+/// Returns when this node began leaving, if it has been evacuated and its engine should stop.
 fn retired(settings: &Settings, seen: &Seen) -> Option<String> {
     let leaving = seen.record()?.leaving.as_ref()?;
     let due = leaving.node == settings.node.as_str() && leaving.stage >= Stage::Stopping;
     due.then(|| leaving.since.clone())
 }
 
-/// How a member gets to the others.
+/// The inputs for a member's route configuration.
 struct Routes<'a> {
     address: Address,
     /// See [`routes::dials`].
@@ -186,7 +188,8 @@ struct Routes<'a> {
     tls: Option<&'a Tls>,
 }
 
-/// A member of the forest's group. Beside NimsForest nobody asks for a password, for it knows none.
+/// Returns the launch spec of a cluster member. Routes in a NimsForest cluster have no password, because NimsForest
+/// cannot send one.
 fn member_plan(
     settings: &Settings,
     server: Server<'_>,

@@ -7,7 +7,7 @@ use crate::firewall::policy::tests::{registry, settings};
 use crate::firewall::tools::ToolError;
 use crate::node::LastRead;
 
-/// A machine's firewall in memory.
+/// An in-memory fake of a machine's firewall.
 #[derive(Default)]
 struct Fake {
     state: Mutex<State>,
@@ -19,7 +19,7 @@ struct State {
     foreign: Vec<Value>,
     ufw: Option<(bool, Vec<String>)>,
     refusal: Option<&'static str>,
-    /// Lists rules in other words than they were written in.
+    /// Whether `nft` lists the rules in a different form than they were written in.
     own_words: bool,
 }
 
@@ -113,7 +113,7 @@ impl Scene {
         Self { fake, step, seen: Seen { address: "fd00::1".parse().ok(), ..Seen::default() } }
     }
 
-    /// The same machine under other settings.
+    /// Returns the same machine with different settings.
     fn under(self, more: &str) -> Self {
         let step = FirewallStep::new(Arc::new(settings(more)), self.fake.clone());
         Self { step, ..self }
@@ -129,7 +129,7 @@ impl Scene {
         looked.result
     }
 
-    /// Acts if something is to be done, and says what it was.
+    /// Applies the step if it has drifted, and returns the fault that described the drift.
     async fn converge(&mut self) -> Option<Fault> {
         let Look::Differs(fault) = self.look().await.unwrap() else { return None };
         self.step.act(self.seen.clone()).await.unwrap();
@@ -165,7 +165,7 @@ async fn the_rules_follow_the_registry() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_removed_or_does_not_manage_has_no_rules() {
+async fn rules_are_deleted_when_the_node_is_removed_or_the_firewall_is_unmanaged() {
     for (removed, more) in [(true, ""), (false, "firewall: { manage: false }\n")] {
         let mut scene = Scene::new("");
         scene.fake.change(|state| {
@@ -180,14 +180,14 @@ async fn a_node_that_was_removed_or_does_not_manage_has_no_rules() {
         assert!(!scene.is_there());
         assert_eq!(scene.seen.firewall_rules, None);
         assert_eq!(scene.fake.change(|state| state.ufw.clone().unwrap().1.len()), 1);
-        // From here on nobody needs to be asked.
+        // From here on, the step must not call `nft`.
         scene.fake.change(|state| state.refusal = Some("Device or resource busy"));
         assert_eq!(scene.converge().await, None);
     }
 }
 
 #[tokio::test]
-async fn ufw_gets_rules_of_its_own_while_it_is_active() {
+async fn ufw_gets_rules_only_while_it_is_active() {
     let mut scene = Scene::new("");
     scene.fake.change(|state| state.ufw = Some((false, Vec::new())));
     scene.joined(&[("grove-node-2", "fd00::2")]);
@@ -205,7 +205,7 @@ async fn ufw_gets_rules_of_its_own_while_it_is_active() {
 }
 
 #[tokio::test]
-async fn who_may_not_look_says_so_only_where_it_should() {
+async fn inaccessible_firewall_is_an_error_only_when_managed() {
     for refusal in ["Operation not permitted (you must be root)", "Protocol not supported"] {
         let mut scene = Scene::new("");
         scene.fake.change(|state| state.refusal = Some(refusal));
@@ -219,10 +219,10 @@ async fn who_may_not_look_says_so_only_where_it_should() {
 }
 
 #[tokio::test]
-async fn another_nft_may_list_the_rules_in_its_own_words() {
+async fn step_converges_when_nft_lists_rules_in_a_different_form() {
     let mut scene = Scene::new("");
     scene.fake.change(|state| state.own_words = true);
-    // Heard once, it could be what a person has just changed.
+    // A different listing that is seen only once could be a manual change.
     assert!(matches!(scene.look().await, Ok(Look::Differs(_))));
     scene.step.act(scene.seen.clone()).await.unwrap();
     assert!(scene.converge().await.is_some());
@@ -232,7 +232,7 @@ async fn another_nft_may_list_the_rules_in_its_own_words() {
 }
 
 #[tokio::test]
-async fn a_chain_of_somebody_else_is_named_once_ours_stand() {
+async fn blocking_foreign_chain_is_reported_after_own_rules_are_applied() {
     let mut scene = Scene::new("");
     scene.fake.change(|state| {
         state.foreign = vec![json!({"chain": {"family": "inet", "table": "guard", "name": "in",

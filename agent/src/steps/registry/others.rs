@@ -1,4 +1,4 @@
-//! Who else may live by this node's entry, or at its address: asked at his own.
+//! Detects other live agents that use this node's id or address, by probing the addresses in their entries.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::instance;
 use crate::node::{Place, Seen};
 use crate::share::ShareDir;
 
-/// So many of them are asked at once.
+/// Maximum number of concurrent probes.
 const ASKED_AT_ONCE: usize = 16;
 
 impl Registrar {
@@ -24,14 +24,17 @@ impl Registrar {
         self.overruled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves word in this node's entry, by which a copy of this machine lives, of where this one is.
+    /// Records this machine's address in the entry that a live clone of this machine holds, so that the clone detects
+    /// the conflict.
     pub(super) async fn tell_of_copy(&self, dir: &ShareDir, place: &Place) -> Result<(), Fault> {
         let claim = self.claim(place, Probes::default());
         self.change(dir, move |registry| registry::tell_of_copy(registry, &claim)).await.map(drop)
     }
 
-    /// Why no server of this node may run here: the entry is that of another machine, which lives. Two servers of one
-    /// name would act as one member of the group. One that ran before the entry was taken from it is left alone.
+    /// Returns an `id_conflict` fault if another live machine holds this node's entry. No server may run here then,
+    /// because two servers with one name would act as one meta group member.
+    ///
+    /// An engine that was running before the entry was taken over is left alone.
     pub async fn displaced(&self, seen: &Seen) -> Option<Fault> {
         let (registry, place) = (&seen.registry.as_ref()?.registry, seen.place()?);
         let entries = registry.entries(&self.settings.forest);
@@ -44,7 +47,7 @@ impl Registrar {
         planned.err().filter(|fault| fault.reason == Reason::IdConflict)
     }
 
-    /// Asks every entry, at its address, whether the agent that wrote it lives.
+    /// Probes each entry's address to find out whether the agent that wrote it is alive.
     pub(super) async fn ask(&self, entries: Vec<Entry>, probes: &mut Probes) {
         let asked = entries.into_iter().map(|entry| async move {
             let answered = self.lives(&entry).await;
@@ -56,7 +59,8 @@ impl Registrar {
         }
     }
 
-    /// Does the node of this entry live? One that answers as somebody else, or as this very agent, is not it.
+    /// Returns whether the entry's node is alive. A response from a different node, or from this agent itself, does not
+    /// count.
     async fn lives(&self, entry: &Entry) -> bool {
         if self.answers(entry).await {
             self.overruled().heard(&entry.ip);
@@ -79,7 +83,8 @@ impl Registrar {
         }
     }
 
-    /// Is it the agent of this machine, and no copy? A command asks the agent itself what its process has.
+    /// Returns whether `found` is this machine's agent and not a clone. A command finds out by asking the local agent
+    /// for its identity.
     async fn is_here(&self, found: &Identity) -> bool {
         if found.instance != *self.instance {
             return false;

@@ -1,4 +1,4 @@
-//! What is next for the witness, by the group's plan and by what is here. Pure.
+//! Decides the next action for the witness from the membership plan and the local state. Pure.
 
 use forest_core::reason::Reason;
 use forest_core::secrets::Duty;
@@ -12,59 +12,59 @@ use crate::steps::Verdict;
 pub(super) struct Found {
     /// The witness's process.
     pub(super) child: ChildView,
-    /// The supervisor was last asked to stop it.
+    /// Whether the last request to the supervisor was to stop the witness.
     pub(super) is_unwanted: bool,
-    /// Stores of witnesses lie here.
+    /// Whether any witness store exists on this node.
     pub(super) is_stored: bool,
     /// Streams with a replica on the witness.
     pub(super) strays: Vec<String>,
-    /// Where it is to run, what bears on that.
+    /// Further inputs that apply if the witness should run.
     pub(super) run: Run,
 }
 
-/// What bears on a run.
+/// The actual state that matters when the witness should run.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Run {
-    /// What is wrong with its executable, where fetching it puts that right.
+    /// A problem with the binary that a download would fix.
     pub(super) program: Option<Fault>,
-    /// What runs is the witness of another name.
+    /// Whether the running process is a witness with a different name.
     pub(super) is_anothers: bool,
-    /// It is asked for, by what is written, which has the present credentials.
+    /// Whether the configuration is written with the current credentials and the supervisor has been asked to run it.
     pub(super) is_prepared: bool,
-    /// This process is to make way for the next.
+    /// Pid of a process that must be restarted.
     pub(super) outdated: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Deed {
-    /// It does not run, for this reason.
+    /// Stop the witness, for this reason.
     Stop(String),
-    /// The stores of all that were here go.
+    /// Delete all witness stores on this node.
     DeleteStores,
-    /// It runs, by what is configured now.
+    /// Run the witness with the current configuration.
     Run(Duty),
-    /// This process of it makes way for the next.
+    /// Restart this witness process, or reload it if only the certificate changed.
     Replace(u32),
-    /// The streams that lie on this one go elsewhere.
+    /// Move all stream replicas off the named witness.
     ClearStrays(String),
-    /// This node takes the duty.
+    /// Assign the witness to this node.
     Take,
-    /// The same in place of this partner, or of none.
+    /// Bootstrap with a witness on this node instead of a bootstrap peer, which is named if one was chosen.
     FallBack(Option<String>),
-    /// It is recorded that this one may be taken out.
+    /// Mark the named witness as retiring in the cluster record.
     Retire(String),
-    /// The meta leader is told so of this one.
+    /// Send this request about the named witness to the meta leader.
     Order(Order, String),
-    /// It is recorded that this one is no more.
+    /// Delete the named witness's assignment from the cluster record.
     Discharge(String),
 }
 
-/// What the meta leader is told.
+/// A request to the meta leader about a witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
-    /// It gives up leading.
+    /// Make the witness step down as meta leader.
     StepDown,
-    /// It goes out of the group.
+    /// Peer-remove the witness from the meta group.
     Remove,
 }
 
@@ -86,13 +86,13 @@ pub(super) fn decide(plan: &WitnessPlan, found: &Found) -> Verdict<Deed> {
         }
         WitnessPlan::Retire(duty) => gone(duty, Deed::Retire(duty.name.clone())),
         WitnessPlan::StepDown(duty) => gone(duty, Deed::Order(Order::StepDown, duty.name.clone())),
-        // A stream that lies there alone would be lost with it.
+        // Move streams first, because one whose only replica is on the witness would be lost.
         WitnessPlan::Remove(duty) if !found.strays.is_empty() => {
             gone(duty, Deed::ClearStrays(duty.name.clone()))
         }
         WitnessPlan::Remove(duty) => gone(duty, Deed::Order(Order::Remove, duty.name.clone())),
-        // First the record: a name whose store is gone must never be started again. The store goes then, as that of any
-        // witness that has no place here.
+        // Delete the assignment first, because a witness whose store is gone must never be started again under that
+        // name. The store is then deleted like that of any unneeded witness.
         WitnessPlan::Discharge(duty) if found.child.stopped => gone(duty, Deed::Discharge(duty.name.clone())),
         WitnessPlan::Stop(duty) | WitnessPlan::Discharge(duty) => {
             gone(duty, Deed::Stop(format!("{} is out of the group", duty.name)))
@@ -100,7 +100,7 @@ pub(super) fn decide(plan: &WitnessPlan, found: &Found) -> Verdict<Deed> {
     }
 }
 
-/// None has a place here, for the reason `why`.
+/// Returns the next action when no witness should run on this node, for the reason `why`.
 pub(super) fn absent(found: &Found, why: &str) -> Verdict<Deed> {
     let deed = match (found.is_unwanted && found.child.stopped, found.is_stored) {
         (true, false) => return Verdict::Stands(why.to_owned()),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn one_without_a_place_is_stopped_before_its_store_goes() {
+    fn unneeded_witness_is_stopped_before_its_store_is_deleted() {
         let mut found = Found { is_stored: true, ..Found::default() };
         assert!(matches!(deed(&WitnessPlan::Absent, &found), Some(Deed::Stop(_))));
         found.is_unwanted = true;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_taken_out_only_once_no_stream_lies_there_and_forgotten_only_once_it_has_ended() {
+    fn witness_is_peer_removed_after_its_streams_move_and_unassigned_after_it_stops() {
         let mut found = Found { strays: vec!["ORDERS".to_owned()], ..Found::default() };
         let name = duty().name;
         assert_eq!(deed(&WitnessPlan::Remove(duty()), &found), Some(Deed::ClearStrays(name.clone())));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_prepared_before_anything_is_replaced_or_moved() {
+    fn witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
         let fault = Fault::new(Reason::DownloadFailed, "not there");
         let run = Run { program: Some(fault), is_anothers: true, is_prepared: false, outdated: Some(7) };
         let mut found = Found { strays: vec!["ORDERS".to_owned()], run, ..Found::default() };

@@ -1,4 +1,4 @@
-//! What the meta leader is told of a witness.
+//! Sends step-down and peer-remove requests about a witness to the meta leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,9 +21,10 @@ use crate::jetstream::sys;
 use crate::node::{Seen, SysAt};
 use crate::settings::EngineKind;
 
-/// How long the meta leader may take to do as it is told.
+/// Timeout for a request to the meta leader.
 pub(super) const ORDER: Duration = Duration::from_secs(5);
-/// While the next leader is being voted for nobody answers; who leads then is seen at the next look.
+/// Short timeout for a step-down, because no server responds during the election. The next check observes the new
+/// leader.
 const GIVES_UP: Duration = Duration::from_secs(1);
 
 impl WitnessStep {
@@ -57,7 +58,7 @@ impl WitnessStep {
         })
     }
 
-    /// Where a companion has to go. Only NimsForest's clusters need one.
+    /// Returns the cluster that the admin server must join. Only NimsForest clusters need one.
     fn destination<'a>(&self, situation: &'a Situation, seen: &'a Seen) -> Result<Destination<'a>, Fault> {
         let cluster = seen.view.cluster.as_str();
         match (&situation.record, seen.address) {
@@ -72,8 +73,8 @@ impl WitnessStep {
 }
 
 impl Order {
-    /// Gives it, about the server `name`. What was seen may be a poll interval old: nobody is taken out that leads
-    /// by now, or that one of the real `nodes` cannot be without.
+    /// Sends the request about the server `name`. The meta group is queried again first, because the observed state may
+    /// be one poll interval old. A server is not removed if it is now the leader or if `nodes` still need its vote.
     async fn give(
         self,
         api: Api,
@@ -83,7 +84,7 @@ impl Order {
     ) -> Result<(), Unanswered> {
         let refused = |why: &str| Unanswered { what: format!("taking {name} out"), why: why.to_owned() };
         match self {
-            // Only while it leads still: the next leader is not to give up as well.
+            // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match sys::group(&api, GIVES_UP).await? {
                 Some(group) if group.leader == name => {
                     timeout(GIVES_UP, sys::step_down(&api, ORDER)).await.unwrap_or(Ok(()))
@@ -96,7 +97,7 @@ impl Order {
                 Some(group) if !spares(&staying(&nodes, &record), &record, &group, &name) => {
                     Err(refused("not all nodes are current"))
                 }
-                // One that nobody keeps goes for being dead; this one was only behind, as who has just come is.
+                // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
                 Some(group) if group.has_current(&name) && !is_kept(&record, &name) => {
                     Err(refused("it lives"))
                 }
@@ -106,7 +107,7 @@ impl Order {
     }
 }
 
-/// Does a node keep this witness, by the record?
+/// Returns whether the cluster record assigns this witness to a node.
 fn is_kept(record: &Record, name: &str) -> bool {
     let left = record.leaving.iter().filter_map(|leaving| leaving.witness.as_ref());
     record.witness.iter().chain(left).any(|duty| duty.name == name)

@@ -1,4 +1,5 @@
-//! The agent dies or is replaced at bad moments; the child is found again, and never doubled.
+//! Adoption tests: the agent is killed or replaced at awkward moments, and the child must be found again and never
+//! duplicated.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -11,10 +12,10 @@ use serde_json::{Value, json};
 use super::helper::Agent;
 use super::kit::{LIVES, Place, Stranger, alive, eventually, running, signal, wait_for};
 
-/// Counts its lines, so that one that is lost is missed.
+/// A script that prints numbered lines, so that a lost line can be detected.
 const COUNTS: &str = "n=0; while :; do n=$((n+1)); echo line $n; sleep 0.02; done";
 
-/// What a process has in its environment. It reads as empty while the process executes another program.
+/// Reads the environment of a process, retrying while it is empty during an exec.
 async fn environ(pid: u32) -> String {
     let text = std::cell::RefCell::default();
     eventually("its environment", || {
@@ -26,7 +27,7 @@ async fn environ(pid: u32) -> String {
 }
 
 #[tokio::test]
-async fn the_next_agent_adopts_what_a_killed_one_left_and_its_log_goes_on() {
+async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
     let place = Place::new(COUNTS);
     let mut agent = Agent::start(&place, false);
     let pid: i32 = agent.says().parse().unwrap();
@@ -55,7 +56,7 @@ async fn the_next_agent_adopts_what_a_killed_one_left_and_its_log_goes_on() {
 }
 
 #[tokio::test]
-async fn found_again_whatever_became_of_the_record() {
+async fn child_is_adopted_with_an_intact_incomplete_damaged_or_missing_record() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -84,13 +85,13 @@ async fn found_again_whatever_became_of_the_record() {
 }
 
 #[tokio::test]
-async fn another_installation_at_the_same_path_is_left_alone() {
+async fn child_of_another_installation_at_the_same_path_is_left_alone() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
     let pid = running(&handle).await;
     handle.detach().await;
-    // What another mount namespace has at that path is all its own.
+    // Simulate another mount namespace, which has its own files at the same path.
     std::fs::remove_file(place.dir.path().join("instance")).unwrap();
     std::fs::remove_file(place.records()).unwrap();
 
@@ -103,7 +104,7 @@ async fn another_installation_at_the_same_path_is_left_alone() {
 }
 
 #[tokio::test]
-async fn what_a_dead_child_left_running_is_ended_and_not_taken_for_it() {
+async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
     let place = Place::new("setsid sleep 1000 & exec sleep 1000");
     let mut agent = Agent::start(&place, false);
     let pid: i32 = agent.says().parse().unwrap();
@@ -123,7 +124,7 @@ async fn what_a_dead_child_left_running_is_ended_and_not_taken_for_it() {
 }
 
 #[tokio::test]
-async fn a_deleted_log_directory_is_made_again() {
+async fn deleted_log_directory_is_recreated() {
     let place = Place::new("echo up; exec sleep 1000");
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -137,7 +138,7 @@ async fn a_deleted_log_directory_is_made_again() {
 }
 
 #[tokio::test]
-async fn another_command_waits_for_the_next_start() {
+async fn changed_command_takes_effect_at_the_next_start() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -154,7 +155,7 @@ async fn another_command_waits_for_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_pid_that_belongs_to_another_now_is_neither_adopted_nor_killed() {
+async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
     let place = Place::new(LIVES);
     let other = Stranger::start(Command::new("sleep").arg("1000"));
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
@@ -175,7 +176,7 @@ async fn a_pid_that_belongs_to_another_now_is_neither_adopted_nor_killed() {
 }
 
 #[tokio::test]
-async fn a_second_start_that_nobody_knows_of_is_ended() {
+async fn unrecorded_duplicate_of_the_child_is_killed() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -195,11 +196,11 @@ async fn a_second_start_that_nobody_knows_of_is_ended() {
 }
 
 #[tokio::test]
-async fn an_agent_killed_at_any_moment_of_a_start_never_makes_two() {
+async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
     for delay in 0..24 {
         let place = Place::new(LIVES);
         let agent = Agent::start(&place, false);
-        // From before the first record until after the last.
+        // The delays cover the time from before the first record is written until after the last.
         let begun = || place.records().exists() || !place.pids().is_empty();
         if delay % 2 == 0 {
             eventually("it has begun", begun).await;
@@ -217,7 +218,7 @@ async fn an_agent_killed_at_any_moment_of_a_start_never_makes_two() {
 }
 
 #[tokio::test]
-async fn an_agent_that_executes_itself_still_reaps_its_child() {
+async fn agent_still_reaps_its_child_after_re_executing_itself() {
     let place = Place::new("trap 'exit 5' USR1; echo up; while :; do sleep 0.02; done");
     let mut agent = Agent::start(&place, true);
     let pid: i32 = agent.says().parse().unwrap();

@@ -1,4 +1,4 @@
-//! Children that fail, hang, flood and leave things behind.
+//! Supervision of children that fail, hang, flood their log or leave processes behind.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn said(status: &ChildStatus, line: &str) -> bool {
 }
 
 #[tokio::test]
-async fn exits_at_once_is_a_crash_loop_until_the_program_is_mended() {
+async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy() {
     let place = Place::new("echo boom >&2; exit 3");
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -36,9 +36,9 @@ async fn exits_at_once_is_a_crash_loop_until_the_program_is_mended() {
     place.nothing_left().await;
 }
 
-/// Each fault, how it is told, and what mends it.
+/// Each case has a way to break the program, the expected error kind and part of the expected message.
 #[tokio::test]
-async fn what_cannot_be_started_says_why_and_starts_once_it_is_mended() {
+async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
     type Break = fn(&Path);
     let faults: [(Break, SpawnErrorKind, &str); 6] = [
         (|path| drop(std::fs::remove_file(path)), SpawnErrorKind::Missing, "is not there"),
@@ -85,7 +85,7 @@ fn make_directory(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_missing_working_directory_is_told_from_a_missing_program() {
+async fn missing_working_directory_is_distinguished_from_a_missing_program() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command().cwd("/nonexistent")));
@@ -94,7 +94,7 @@ async fn a_missing_working_directory_is_told_from_a_missing_program() {
 }
 
 #[tokio::test]
-async fn what_ignores_term_is_told_then_killed_with_its_group() {
+async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
     let place = Place::new("trap '' TERM; sleep 1000 & echo up; while :; do sleep 1000; done");
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -119,7 +119,7 @@ async fn what_ignores_term_is_told_then_killed_with_its_group() {
 }
 
 #[tokio::test]
-async fn what_an_ended_child_leaves_behind_is_gone_before_the_next_start() {
+async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
     let place = Place::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -134,7 +134,7 @@ async fn what_an_ended_child_leaves_behind_is_gone_before_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_the_child_and_says_why() {
+async fn stop_terminates_the_child_and_reports_the_reason() {
     let place = Place::new(LIVES);
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -150,7 +150,7 @@ async fn a_stop_ends_the_child_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_flood_of_100_mb_fills_no_disk_and_holds_nothing_up() {
+async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
     let place = Place::new("yes floooooood | head -c 104857600; echo; echo over; exec sleep 1000");
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -169,7 +169,7 @@ async fn a_flood_of_100_mb_fills_no_disk_and_holds_nothing_up() {
 }
 
 #[tokio::test]
-async fn what_a_child_is_given_is_hidden_in_its_words_however_it_is_started() {
+async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
     let place = Place::new("echo \"given: $KEY\"; exec sleep 1000");
     let handle = place.supervise();
     let given = |value: &str| {

@@ -1,4 +1,4 @@
-//! An agent as a process of its own, so that it can be killed: this test binary, run for one ignored test.
+//! Runs a minimal agent as a separate process that tests can kill. It is this test binary, running one ignored test.
 
 use std::io::{BufRead, BufReader, Lines};
 use std::os::unix::process::CommandExt;
@@ -12,21 +12,22 @@ use super::kit::{Place, running, supervise, wait_for};
 const DIR: &str = "FOREST_TEST_AGENT_DIR";
 const HANDS_OVER: &str = "FOREST_TEST_AGENT_HANDS_OVER";
 
-/// A running agent. Dropped, it is killed with -9, as agents die.
+/// A running agent process. Dropping it sends SIGKILL to simulate a crash.
 pub(super) struct Agent {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Agent {
-    /// One that supervises the script of `place`, and with `hands_over` executes itself anew once it runs.
+    /// Starts an agent that supervises the script of `place`. With `hands_over`, the agent re-executes itself once the
+    /// child is running.
     pub(super) fn start(place: &Place, hands_over: bool) -> Self {
         let mut process = again(place.dir.path(), hands_over).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         Self { process, lines }
     }
 
-    /// The next thing it says.
+    /// Returns the agent's next message: the text after `@` on a line of its output.
     pub(super) fn says(&mut self) -> String {
         let lines = self.lines.by_ref().map(Result::unwrap);
         let mut said = lines.filter_map(|line| line.split_once('@').map(|(_, said)| said.to_owned()));

@@ -1,4 +1,4 @@
-//! A place for one child, and waiting with a bound.
+//! Test fixtures: a directory for one child, and helpers that wait with a timeout.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use forest_agent::testing::child::{ChildPhase, ChildStatus, Children, Command, Limits, SupervisorHandle};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long anything may take before the test says that it hangs.
+/// Timeout after which a test counts as hung.
 pub(super) const BOUND: Duration = Duration::from_secs(60);
 
-/// A script that lives until it is ended.
+/// A script that runs until it is stopped.
 pub(super) const LIVES: &str = "echo up; exec sleep 1000";
 
-/// A state directory with a script in it. Dropped, it kills whatever was started in it.
+/// A state directory that contains a script. Dropping it kills every process started in it.
 pub(super) struct Place {
     pub(super) dir: tempfile::TempDir,
 }
@@ -26,7 +26,7 @@ impl Place {
         place
     }
 
-    /// Puts another script in place of the one that is there, as an upgrade does it.
+    /// Replaces the script atomically, as an upgrade would.
     pub(super) fn script(&self, body: &str) {
         put_program(&self.program(), &format!("#!/bin/sh\n{body}\n"));
     }
@@ -39,23 +39,23 @@ impl Place {
         self.dir.path().join("children.json")
     }
 
-    /// Runs the script. Its working directory tells what belongs to this test.
+    /// Returns the command that runs the script. Its working directory identifies the processes of this test.
     pub(super) fn command(&self) -> Command {
         Command::new(self.program()).cwd(self.dir.path())
     }
 
-    /// What the next agent does.
+    /// Starts a new supervisor, as the next agent would.
     pub(super) fn supervise(&self) -> SupervisorHandle {
         supervise(self.dir.path())
     }
 
-    /// Leaders of process groups that were started here and live.
+    /// Returns the running process group leaders that were started in this directory.
     pub(super) fn leaders(&self) -> Vec<i32> {
         let pids = self.pids();
         pids.into_iter().filter(|pid| group(*pid) == Some(*pid)).collect()
     }
 
-    /// All processes that were started here and live.
+    /// Returns all running processes that were started in this directory.
     pub(super) fn pids(&self) -> Vec<i32> {
         let entries = std::fs::read_dir("/proc").unwrap().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -65,8 +65,8 @@ impl Place {
         pids.filter(here).filter(|pid| alive(*pid)).collect()
     }
 
-    /// Those that have come to their last program, `sleep`: a process in the midst of an exec shows nothing of its
-    /// own, and is waited for by the agent for a while only.
+    /// Returns the processes that have finished their final exec, of `sleep`. A process has no visible environment
+    /// during an exec, and the agent waits for that only briefly.
     pub(super) fn sleepers(&self) -> Vec<i32> {
         let sleeps = |pid: &i32| {
             std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line == b"sleep\x001000\0")
@@ -74,7 +74,7 @@ impl Place {
         self.pids().into_iter().filter(sleeps).collect()
     }
 
-    /// Waits until nothing that was started here is left.
+    /// Waits until every process started in this directory has exited.
     pub(super) async fn nothing_left(&self) {
         eventually("nothing is left", || self.pids().is_empty()).await;
     }
@@ -88,8 +88,8 @@ impl Drop for Place {
     }
 }
 
-/// Puts an executable in place of whatever is at `path`. A process of its own writes it: what this one has open for
-/// writing every child has open that another test is just starting, and such a file cannot be executed.
+/// Replaces `path` with an executable. A separate process writes it, because a child that another test is spawning
+/// would inherit the open descriptor, and a file that is open for writing cannot be executed.
 pub(super) fn put_program(path: &Path, text: &str) {
     let write = "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"";
     let temp = path.with_extension("new");
@@ -98,7 +98,7 @@ pub(super) fn put_program(path: &Path, text: &str) {
     assert!(status.unwrap().success());
 }
 
-/// A process that is no agent's child. Dropped, it is killed.
+/// A process that no agent started. Dropping it kills the process.
 pub(super) struct Stranger(std::process::Child);
 
 impl Stranger {
@@ -118,7 +118,7 @@ impl Drop for Stranger {
     }
 }
 
-/// The child of `dir`, with limits that make a test short.
+/// Starts a supervisor for the child in `dir`, with short timeouts.
 pub(super) fn supervise(dir: &Path) -> SupervisorHandle {
     let env = vec![("PATH".into(), "/usr/bin:/bin".into())];
     let children = Children::open(dir, dir, env).unwrap();
@@ -139,7 +139,7 @@ fn limits() -> Limits {
     limits
 }
 
-/// Waits until the status is as `wanted`.
+/// Waits until the status satisfies `wanted`.
 pub(super) async fn wait_for(
     handle: &SupervisorHandle,
     what: &str,
@@ -153,7 +153,7 @@ pub(super) async fn wait_for(
     }
 }
 
-/// Waits until it runs, and gives its pid.
+/// Waits until the child is running, and returns its pid.
 pub(super) async fn running(handle: &SupervisorHandle) -> i32 {
     let runs = |status: &ChildStatus| matches!(status.phase, ChildPhase::Running { .. });
     let status = wait_for(handle, "it runs", runs).await;
@@ -169,7 +169,7 @@ pub(super) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Lives it? A zombie does not.
+/// Returns whether the process exists and is not a zombie.
 pub(super) fn alive(pid: i32) -> bool {
     fields(pid).is_some_and(|fields| fields[0] != "Z")
 }
@@ -185,6 +185,6 @@ fn fields(pid: i32) -> Option<Vec<String>> {
 }
 
 pub(super) fn signal(pid: i32, signal: Signal) {
-    // It may be gone already.
+    // The process may already have exited.
     let _ = kill_process(Pid::from_raw(pid).unwrap(), signal);
 }

@@ -40,7 +40,7 @@ fn ask(me: &str, nodes: usize, secrets: &Secrets, group: Option<&Group>, wanted:
 }
 
 #[test]
-fn the_last_node_and_a_broken_quorum_are_refused_and_forced() {
+fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
     let secrets = founded();
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
     assert_eq!(ask("n1", 1, &secrets, Some(&alone), Some(false)), Next::Refuse(Refusal::LastNode));
@@ -56,7 +56,7 @@ fn the_last_node_and_a_broken_quorum_are_refused_and_forced() {
 }
 
 #[test]
-fn the_witness_passes_on_before_anything_is_taken_away() {
+fn witness_moves_to_a_remaining_node_before_evacuation_starts() {
     let begun = founded().begin_leaving(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(ask("n1", 2, &begun, Some(&two), Some(false)), Next::Wait(Wait::Witness));
@@ -72,7 +72,7 @@ fn the_witness_passes_on_before_anything_is_taken_away() {
 }
 
 #[test]
-fn one_who_stays_takes_out_the_dead_and_its_witness() {
+fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
     let dead = founded().forget(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let both = [("n1", false), ("n2", true), ("w-n1-1", false), ("w-n2-2", true)];
     let taken = dead.take_witness(&"n2".parse().unwrap()).unwrap();
@@ -81,7 +81,7 @@ fn one_who_stays_takes_out_the_dead_and_its_witness() {
     assert_eq!(ask("n2", 2, &taken, Some(&left), None), Next::RemovePeer("w-n1-1".to_owned()));
     let out = group("n2", &[both[1], both[3]]);
     assert_eq!(ask("n2", 2, &taken, Some(&out), None), Next::Bury("n1".to_owned()));
-    // Under the name of the dead one's witness there runs one that is needed.
+    // A replacement runs under the name of the dead node's witness and must not be removed.
     let stands_in = dead.stand_in(&"n1".parse().unwrap(), &"n2".parse().unwrap()).unwrap();
     let three = group("n2", &[("n1", false), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(ask("n2", 2, &stands_in, Some(&three), None), Next::RemovePeer("n1".to_owned()));
@@ -89,7 +89,8 @@ fn one_who_stays_takes_out_the_dead_and_its_witness() {
     assert_eq!(ask("n2", 2, &stands_in, Some(&two), None), Next::Bury("n1".to_owned()));
 }
 
-/// A whole forest in which one leaves: agents that follow both machines, servers that vote, and a world that kills.
+/// Model of a forest with one leaving node. Agents follow the membership and leave plans, and servers vote and get
+/// killed.
 #[derive(Debug, Clone)]
 struct Forest {
     secrets: Secrets,
@@ -99,13 +100,13 @@ struct Forest {
     leader: Option<String>,
     up: BTreeSet<String>,
     stored: BTreeSet<String>,
-    /// Does the node that leaves hold a stream nobody else has?
+    /// Whether the leaving node has the only replica of a stream.
     alone: bool,
     leaver: String,
 }
 
 impl Forest {
-    /// `late`: it has just grown, and its witness is still there.
+    /// Creates the model. `late` means that the forest has just grown and still has its witness.
     fn new(count: usize, leaver: usize, keeper: usize, late: bool) -> Self {
         let nodes = names(count);
         let mut secrets = founded().discharge_witness("w-n1-1").unwrap();
@@ -136,7 +137,7 @@ impl Forest {
         Some(Group { leader, members: members.collect() })
     }
 
-    /// Servers elect, and take in who runs and is no voter yet.
+    /// Elects a meta leader if a quorum is up, and clears the leader otherwise.
     fn settle(&mut self) {
         let alive = self.voters.iter().filter(|name| self.up.contains(*name)).count();
         self.leader = self.leader.take().filter(|name| self.up.contains(name) && self.voters.contains(name));
@@ -159,7 +160,7 @@ impl Forest {
         self.secrets = next.unwrap_or(self.secrets.clone());
     }
 
-    /// A voter goes: those who are left must be able to go on.
+    /// Peer-removes a voter and asserts that the remaining voters still have a quorum.
     fn remove(&mut self, name: &str) {
         assert_ne!(self.leader.as_deref(), Some(name), "never the leader");
         self.voters.remove(name);
@@ -280,10 +281,10 @@ impl Forest {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// Whoever leaves, whoever keeps the witness, whoever is killed on the way: nothing is taken away too early, and
-    /// in the end it is out, and those who stay have the votes that they need.
+    /// For any leaving node, witness host and sequence of kills, nothing is removed too early, the node is gone in the
+    /// end, and the remaining nodes have the voters that they need.
     #[test]
-    fn a_node_leaves_whatever_is_killed(
+    fn leave_completes_safely_when_servers_are_killed(
         count in 2usize..6,
         leaver in any::<usize>(),
         keeper in any::<usize>(),
@@ -294,7 +295,7 @@ proptest! {
         let ids: Vec<String> = forest.nodes.iter().cloned().collect();
         for (turn, kill) in turns {
             forest.pass(&ids[turn % ids.len()]);
-            // One server at a time, as long as the group can bear it: more is nobody's to mend.
+            // Kill one server at a time, and only if the quorum survives. The agents cannot repair more than that.
             let all: Vec<_> = forest.up.iter().cloned().collect();
             let spare = forest.voters.iter().filter(|name| forest.up.contains(*name)).count();
             if let Some(kill) = kill && spare > 0 && (spare - 1) * 2 > forest.voters.len() {

@@ -1,5 +1,5 @@
-//! A small model of a node that is taken over: a command that is killed between any two of its deeds and run again,
-//! and a world in which applications make streams and write to them meanwhile.
+//! Model of a store import. The command may be killed between any two actions and is then run again, while applications
+//! create streams and publish to them.
 
 use proptest::prelude::*;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use crate::cluster::take_over::journal::Position;
 
 const NAMES: [&str; 3] = ["a", "b", "empty"];
 
-/// A stream of the forest in the model. `ours`: from a snapshot.
+/// A stream in the modelled forest. `ours` means that it was restored from a snapshot.
 #[derive(Debug, Clone, PartialEq)]
 enum Stream {
     Half,
@@ -22,23 +22,23 @@ struct Node {
     store: Store,
     aside: bool,
     streams: BTreeMap<String, Stream>,
-    /// Streams whose consumers are not where they were.
+    /// Streams whose consumer positions are wrong.
     fallen: BTreeSet<String>,
-    /// What somebody else wrote into streams that are gone.
+    /// Number of other clients' messages that were lost in deleted streams.
     destroyed: u64,
 }
 
-/// Something that happens between two deeds.
+/// An event that happens between two actions of the command.
 #[derive(Debug, Clone)]
 enum Event {
     Kill,
     Make(usize, u64),
     Write(usize),
-    /// The server has the consumers of a stream at the beginning again.
+    /// The server resets a stream's consumers to the beginning.
     Fall(usize),
-    /// The server gives up a restore that was cut short, or ends it.
+    /// The server abandons an interrupted restore, or completes it.
     Settle(usize, bool),
-    /// A power cut, which takes along a restored stream that was not written out.
+    /// A power cut loses a restored stream that was not flushed.
     PowerCut(usize),
 }
 
@@ -161,12 +161,12 @@ impl Node {
         }
     }
 
-    /// Runs the command until it ends or is killed; the first is `true`.
+    /// Runs the command. Returns `true` if it finished and `false` if it was killed.
     fn run(&mut self, events: &mut impl Iterator<Item = Event>) -> bool {
         if let Some(journal) = &mut self.journal {
             journal.doubt();
         }
-        // After each deed the world goes on; a kill leaves what was done.
+        // One event follows each action. A kill does not undo completed actions.
         macro_rules! deed {
             ($deed:expr) => {
                 $deed;
@@ -193,12 +193,12 @@ impl Node {
                 Next::Moved => {
                     deed!(self.stage(Stage::Restoring));
                 }
-                // The agent has founded by now.
+                // The agent has bootstrapped the meta group by now.
                 Next::Ask => self.store = Store::Clustered,
                 Next::Restore(name) => {
                     assert!(!self.streams.contains_key(&name));
                     deed!(self.progress(&name, Progress::Begun));
-                    // Refused where somebody was quicker.
+                    // The restore is refused if another client created the stream first.
                     if !self.streams.contains_key(&name) {
                         deed!({
                             self.streams.insert(name.clone(), Stream::Half);
@@ -219,7 +219,7 @@ impl Node {
                     let due = self.verified(&name);
                     deed!(self.progress(&name, due));
                 }
-                // From its look on nobody can write to it.
+                // No client can write to the stream after this check.
                 Next::Undo(name) if self.streams[&name] == whole(&name) => {
                     deed!(self.streams.remove(&name));
                 }
@@ -235,7 +235,7 @@ impl Node {
         }
     }
 
-    /// The rest of a restore: its last chunk makes it whole.
+    /// Completes a restore, as its last chunk does.
     fn restored(&mut self, name: &str) {
         if self.streams.get(name) == Some(&Stream::Half) {
             self.streams.insert(name.to_owned(), whole(name));
@@ -243,7 +243,7 @@ impl Node {
         }
     }
 
-    /// What is noted of a stream that was looked at.
+    /// Returns the progress to record after verifying a stream.
     fn verified(&self, name: &str) -> Progress {
         let as_noted = self.streams.get(name) == Some(&whole(name));
         if as_noted && self.fallen.contains(name) { Progress::Undoing } else { Progress::Restored }
@@ -279,7 +279,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn it_is_finished_however_often_it_is_killed_and_nothing_is_lost(events in events()) {
+    fn import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
         let mut node = Node::new();
         let mut events = events.into_iter();
         while !node.run(&mut events) {}
@@ -301,7 +301,7 @@ fn world<'a>(journal: Option<&'a Journal>, store: Store, aside_stands: bool) -> 
 }
 
 #[test]
-fn what_nobody_did_is_said_and_not_mended() {
+fn plan_reports_missing_unexpected_and_already_imported_stores() {
     assert_eq!(next(&world(None, Store::Empty, false)), Next::Nothing);
     assert_eq!(next(&world(None, Store::Clustered, false)), Next::Nothing);
     let mut journal = journal();
@@ -314,19 +314,19 @@ fn what_nobody_did_is_said_and_not_mended() {
 }
 
 #[test]
-fn a_stream_that_others_made_is_told_from_the_restored_one() {
+fn restored_stream_is_distinguished_from_a_new_stream_with_the_same_name() {
     let before = extent("a", true, 5);
     assert!(extent("a", true, 5).continues(&before) && extent("a", true, 7).continues(&before));
     for last in [1, 5, 7] {
         assert!(!extent("a", false, last).continues(&before), "{last}");
     }
-    // Consumed since: nothing of what was there is left.
+    // All of the original messages have been consumed since.
     let consumed = Extent { first_seq: 8, first_ts: "x".to_owned(), ..extent("a", true, 9) };
     assert!(consumed.continues(&before));
 }
 
 #[test]
-fn the_beginning_that_a_restore_left_is_replaced_unless_somebody_wrote_to_it() {
+fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
     let until = |ours, last_seq, year: u16| Extent {
         last_ts: format!("{year}-01-01T00:00:00Z"),
         ..extent("a", ours, last_seq)

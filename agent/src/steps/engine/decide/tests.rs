@@ -1,4 +1,5 @@
-//! A model of one node's server, which reads its file when it starts and when it is told to, and of an agent that forgets.
+//! Model of one server that reads its configuration at start and on reload, and of an agent that loses its memory on
+//! restart.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::nats_config::Route;
 
-/// More looks in a row than any change needs.
+/// Upper limit on the consecutive checks that any change needs to converge.
 const LOOKS: usize = 6;
 
 #[derive(Clone)]
@@ -24,7 +25,7 @@ struct World {
     planned: Planned,
     file: Option<(Config, Timestamp)>,
     server: Option<Server>,
-    /// What the supervisor starts again by itself.
+    /// Whether the supervisor restarts the server automatically.
     wanted: bool,
     behind: Option<(u32, String)>,
     memory: Memory,
@@ -80,7 +81,7 @@ impl World {
         decide(&inputs, &wanted(&self.planned), &mut self.memory)
     }
 
-    /// A look, and the act that it calls for; `true`: all is as it should be.
+    /// Runs one check and, if needed, one apply. Returns `true` if the step is in sync.
     fn look(&mut self) -> bool {
         self.pass(1000);
         let (verdict, notes) = self.decide();
@@ -117,7 +118,7 @@ impl World {
             self.behind = None;
             self.memory.signals(self.now);
             if config != self.planned.text {
-                // Only its next start reads what is planned.
+                // The planned configuration is written for the next start only.
                 self.pass(1);
                 self.file = Some((self.planned.text.clone(), self.time));
             }
@@ -162,7 +163,7 @@ impl World {
 #[derive(Debug, Clone)]
 enum Event {
     Look,
-    /// Another configuration: by which password routes are dialed, how many, and the rest.
+    /// A new desired configuration: the route password, the number of routes, and a variant of the other settings.
     Wanted(u8, u8, bool),
     Answers,
     Routes(bool),
@@ -206,9 +207,9 @@ fn wanted(planned: &Planned) -> Wanted {
 }
 
 proptest! {
-    /// Whatever happened: once it is quiet, the server has read what is wanted, and is not told for ever.
+    /// After any sequence of events, the server eventually has the desired configuration and the reloads stop.
     #[test]
-    fn a_server_comes_to_run_by_what_is_wanted(events in events()) {
+    fn server_converges_to_the_desired_configuration(events in events()) {
         let mut world = World::new();
         events.iter().for_each(|event| world.happens(event));
         world.all_stand = true;
@@ -221,9 +222,9 @@ proptest! {
         let server = world.server.as_ref().unwrap();
         let ends = |config: &Config| config.routes.iter().map(|route| route.to).collect::<BTreeSet<_>>();
         prop_assert!(server.read.rest() == world.planned.text.rest());
-        // To whom routes stand already, an agent that has just begun need not name him.
+        // A newly started agent does not need to add peers to the configuration if their routes are already up.
         prop_assert!(world.behind.is_some() || ends(&server.read) == ends(&world.planned.text));
-        // A route that is missing is dialed by what is wanted now.
+        // A missing route is dialled with the current desired configuration.
         world.all_stand = false;
         prop_assert!((0..LOOKS).any(|_| world.look()));
         prop_assert!(world.server.as_ref().unwrap().read == world.planned.text);
@@ -247,7 +248,7 @@ fn verdict(wanted: &Wanted, child: ChildView, memory: &mut Memory, run: Found<'_
 const LIVES: ChildView = ChildView { pid: Some(7), active: true, stopped: false };
 
 #[test]
-fn who_must_not_start_is_left_alone_while_it_runs_and_a_displaced_one_is_ended() {
+fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
     let (fault, memory) = (Fault::new(Reason::NoWitness, "none"), &mut Memory::default());
     let [hold, displaced] = [Wanted::Hold(fault.clone()), Wanted::Displaced(fault)];
     memory.asks(Asked::Run(Box::new(World::new().planned)));
@@ -264,9 +265,9 @@ fn who_must_not_start_is_left_alone_while_it_runs_and_a_displaced_one_is_ended()
     }
 }
 
-/// Noted by a plan that is not its own, it would be called in need of a restart for ever.
+/// A launch digest recorded from the wrong launch spec would report a pending restart forever.
 #[test]
-fn of_a_nimsforest_without_a_plan_nothing_is_noted() {
+fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
     let (planned, memory) = (World::new().planned, &mut Memory::default());
     memory.asks(Asked::Run(Box::new(planned.clone())));
     let Wanted::Run(mut run) = wanted(&planned) else { unreachable!() };
@@ -279,7 +280,7 @@ fn of_a_nimsforest_without_a_plan_nothing_is_noted() {
 }
 
 #[test]
-fn what_could_not_be_started_again_is_not_ended() {
+fn engine_is_not_restarted_if_its_binary_could_not_start_again() {
     let (world, memory) = (World::new(), &mut Memory::default());
     memory.asks(Asked::Run(Box::new(world.planned.clone())));
     let found = |withheld: Option<Reason>| Found {

@@ -1,6 +1,8 @@
-//! Stands in for forest-agent in morpheus's tests: the same command line, lock, entry, /health, a child that
-//! outlives it, and /varz; no NATS. What it is to do wrong is told by variables, each naming a node:
-//! `FAKE_WARN` (a check never passes), `FAKE_EXIT` (it ends at once); `FAKE_CPU` is every engine's load.
+//! A fake forest-agent for the tests of morpheus. It has the real agent's command line, instance lock, registry entry
+//! and `/health`, starts a child process that outlives it, and serves `/varz`. It does not run NATS.
+//!
+//! Environment variables inject faults. `FAKE_WARN` names a node on which one check never passes, and `FAKE_EXIT` names
+//! a node whose agent exits immediately. `FAKE_CPU` sets the CPU load that every engine reports.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -88,7 +90,7 @@ fn pid(engine: i32) -> Pid {
     Pid::from_raw(engine).expect("a pid")
 }
 
-/// The child that is there already, or a new one.
+/// Returns the PID of the fake engine process, starting one if none is running.
 fn engine(state: &Path, runtime: &Path) -> Outcome<i32> {
     let file = runtime.join("engine.pid");
     let known = std::fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
@@ -156,12 +158,12 @@ fn health(settings: &Settings, engine: i32) -> Value {
     })
 }
 
-/// Answers every request at `address` with `body`, from a thread.
+/// Starts a thread that responds to every HTTP request at `address` with `body`.
 fn serve(address: &str, body: Value) -> Outcome<()> {
     let listener = TcpListener::bind(address)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            // A client that went away needs no answer.
+            // A write error only means that the client has disconnected.
             let _ = answer(stream, &body.to_string());
         }
     });

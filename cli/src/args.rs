@@ -1,4 +1,4 @@
-//! What several commands take. Each has its own arguments in its own file.
+//! Command-line arguments that several commands share. Arguments of a single command are in that command's file.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -71,7 +71,7 @@ pub struct Gifts {
 }
 
 impl Global {
-    /// How the result is printed.
+    /// Returns the output format. `--json` selects JSON.
     #[must_use]
     pub fn form(&self) -> Form {
         if self.json { Form::Json } else { self.output }
@@ -79,7 +79,7 @@ impl Global {
 }
 
 impl Gifts {
-    /// The same words again, with a space before each.
+    /// Renders these options as command-line arguments, each with a leading space, for a suggested retry command.
     #[must_use]
     pub fn again(&self) -> String {
         let env = self.env.iter().map(|name| format!(" --env {name}"));
@@ -97,7 +97,7 @@ pub struct Timeout {
     pub limit: Option<Duration>,
 }
 
-/// Up to an hour: `60`, `60s`, `2m`.
+/// Parses a timeout between one second and one hour, such as `60`, `60s` or `2m`.
 fn patience(text: &str) -> Result<Duration, String> {
     match time::span(text)? {
         limit if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&limit) => Ok(limit),
@@ -106,7 +106,7 @@ fn patience(text: &str) -> Result<Duration, String> {
 }
 
 impl Timeout {
-    /// What was said, else this.
+    /// Returns the value of `--timeout`, or the given default if the flag is absent.
     #[must_use]
     pub fn or(self, usual: Duration) -> Duration {
         self.limit.unwrap_or(usual)
@@ -131,17 +131,17 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Was any named?
+    /// Returns whether any binary was named on the command line.
     #[must_use]
     pub fn is_any(&self) -> bool {
         self.agent_binary.is_some() || self.engine_binary.is_some() || self.forest_binary.is_some()
     }
 }
 
-/// The longest name of a forest: `<forest>-node-<n>` has to be an id too.
+/// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
 const MAX_NAME: usize = 40;
 
-/// A name for a forest.
+/// Parses a forest name and enforces the length limit.
 pub(crate) fn forest_name(text: &str) -> Result<ForestId, String> {
     let name: ForestId = text.parse().map_err(|err: forest_core::id::IdError| err.to_string())?;
     if text.len() > MAX_NAME {
@@ -150,7 +150,7 @@ pub(crate) fn forest_name(text: &str) -> Result<ForestId, String> {
     Ok(name)
 }
 
-/// The id of the `n`th node of a forest.
+/// Returns the ID of the `n`th node of a forest, or `None` if the result is not a valid ID.
 #[must_use]
 pub fn node_name(forest: &ForestId, n: u64) -> Option<NodeId> {
     format!("{forest}-node-{n}").parse().ok()
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_leave_room_for_the_nodes() {
+    fn forest_name_limit_leaves_room_for_node_ids() {
         assert!(forest_name(&"a".repeat(40)).is_ok());
         assert!(forest_name(&"a".repeat(41)).unwrap_err().contains("41"));
         assert!(forest_name("Grove").unwrap_err().contains("capital"));

@@ -1,4 +1,4 @@
-//! The command line: parsed, or refused.
+//! Parses the command line and reports usage errors.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,18 +13,20 @@ use crate::commands::{Cli, Command};
 use crate::failure::{Exit, Failure};
 use crate::ui;
 
-/// A command line that leads nowhere: help, the version, or a mistake.
+/// A command line that runs no command: a request for help or the version, or a usage error.
 #[derive(Debug)]
 pub struct Refusal {
     clap: clap::Error,
     json: bool,
 }
 
-/// Parses the command line. Where it names no forest, and that is all that it lacks, the `usual` one is meant; one that is to
-/// lose something is named always. With the words as they are then.
+/// Parses the command line, and returns it together with the effective arguments.
+///
+/// If only the forest name is missing, the default forest that the callback returns is appended. `teardown` and
+/// `shrink` destroy data, so they always require an explicit name.
 ///
 /// # Errors
-/// [`Refusal`], also where help or the version was asked for.
+/// Returns a [`Refusal`] for a usage error, and also if help or the version was requested.
 pub fn parse(
     arguments: impl IntoIterator<Item = OsString>,
     usual: impl FnOnce() -> Option<String>,
@@ -48,7 +50,8 @@ pub fn parse(
     }
 }
 
-/// Was a form for programs asked for, though the command line cannot be understood? JSON is YAML too.
+/// Returns whether an unparsable command line requests JSON or YAML. A JSON error serves both, because JSON is valid
+/// YAML.
 fn is_for_programs(arguments: &[OsString]) -> bool {
     let words: Vec<_> = arguments.iter().map(|word| word.to_string_lossy()).collect();
     let forms = ["json", "yaml"];
@@ -67,12 +70,13 @@ fn lacks_a_forest(err: &clap::Error) -> bool {
 }
 
 impl Refusal {
-    /// Prints it: help to stdout, a mistake to stderr, or as JSON where that was asked for.
+    /// Prints help to stdout or a usage error to stderr, and returns the exit code. If machine-readable output was
+    /// requested, the error goes to stdout as JSON.
     pub fn show(&self) -> ExitCode {
         if self.json && self.clap.use_stderr() {
             let failure = Failure::new(Reason::Usage, self.clap.render().to_string().trim());
             let text = json!({"error": failure.json()});
-            // It has failed anyway.
+            // The exit code reports the failure even if printing fails.
             let _ = ui::print(&format!("{text:#}"));
             return ExitCode::from(Exit::Usage as u8);
         }
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_told_in_the_form_that_was_asked_for() {
+    fn usage_error_is_json_when_machine_readable_output_was_requested() {
         for (line, json) in [
             ("morpheus statsu --json", true),
             ("morpheus statsu -o json", true),
@@ -117,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_forest_is_meant_where_none_is_named_and_nothing_is_lost() {
+    fn default_forest_is_used_when_none_is_named_except_for_destructive_commands() {
         assert!(
             matches!(parsed("morpheus status").unwrap().command, Command::Status(args) if args.forest == "grove")
         );

@@ -1,23 +1,23 @@
-//! The process's environment as a value, taken once in main.
+//! A snapshot of the process environment, which is taken once in `main`.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 
 use forest_core::secret::Secret;
 
-/// Is this variable meant for morpheus? Its value may stand in for a part of the configuration, and no other program is
-/// given it.
+/// Returns whether a variable is reserved for morpheus. The configuration may refer to such a variable, and it is not
+/// passed on to other programs.
 pub fn is_own(name: &str) -> bool {
     ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"].contains(&name)
         || name.starts_with("MORPHEUS_")
 }
 
-/// Variables by name. Each may be a secret.
+/// Environment variables by name. Every value is treated as a secret.
 #[derive(Clone, Default)]
 pub struct Environment(HashMap<String, Secret>);
 
 impl Environment {
-    /// What this process was given; variables that are not UTF-8 are none of ours.
+    /// Reads the environment of this process. Variables that are not valid UTF-8 are ignored.
     pub fn of_process() -> Self {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?.into()))
@@ -25,12 +25,12 @@ impl Environment {
         Self(std::env::vars_os().filter_map(text).collect())
     }
 
-    /// A variable that is set and not empty.
+    /// Returns the value of a variable that is set and not empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(Secret::expose).filter(|value| !value.is_empty())
     }
 
-    /// The names of those that are meant for morpheus alone.
+    /// Returns the names of the set variables that are reserved for morpheus.
     pub fn own_names(&self) -> Vec<String> {
         self.0.keys().filter(|name| is_own(name)).cloned().collect()
     }
@@ -51,7 +51,7 @@ impl Environment {
         directories
     }
 
-    /// A directory of the XDG rules, which takes absolute paths alone: `variable`, else `default` below the home.
+    /// Returns an XDG base directory: `variable` if it is an absolute path, or else `default` under the home directory.
     pub fn xdg(&self, variable: &str, default: &str) -> Option<PathBuf> {
         let given = self.get(variable).map(PathBuf::from);
         given
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn xdg_takes_absolute_paths_alone() {
+    fn xdg_directory_ignores_relative_paths() {
         let dir = |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg("XDG_STATE_HOME", ".local/state");
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "/s")]), Some("/s".into()));
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "s")]), Some("/h/.local/state".into()));

@@ -1,4 +1,4 @@
-//! Why a command failed: a stable code, a sentence, and the exit code that follows from the first.
+//! The error type of commands: a stable reason code and a message. The reason determines the exit code.
 
 use std::io;
 use std::path::Path;
@@ -10,24 +10,24 @@ use serde_json::{Value, json};
 
 use crate::plain;
 
-/// An error and all its sources as a part of a sentence; servers and leases may have had a say in it.
+/// Formats an error and its sources on one line, because they may contain text from a server or a lease file.
 pub fn chain(err: &dyn std::error::Error) -> String {
     plain::line(&forest_core::error::chain(err))
 }
 
-/// How the process ends.
+/// The exit code of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// Done, or healthy.
+    /// The command succeeded, or the forest is healthy.
     Done = 0,
     Failed = 1,
-    /// The command line is wrong.
+    /// The command line is invalid.
     Usage = 2,
-    /// No such forest, node or user.
+    /// The forest, node or user does not exist.
     Unknown = 3,
-    /// Acted, but not healthy.
+    /// The command ran, but the forest is not healthy.
     Unhealthy = 4,
-    /// The configuration is wrong.
+    /// The configuration is invalid or unreadable.
     Config = 78,
 }
 
@@ -35,7 +35,7 @@ pub enum Exit {
 #[error("{message}")]
 pub struct Failure {
     pub reason: Reason,
-    /// A sentence for a person, what to do included; never a secret.
+    /// The message for the operator, including what to do next. It never contains a secret.
     pub message: String,
 }
 
@@ -51,7 +51,7 @@ impl Failure {
         Self { reason, message: message.into() }
     }
 
-    /// The laptop's own state: `doing` is what was tried with `path`.
+    /// Reports an I/O error on a local file. `doing` is the verb for the failed operation on `path`.
     pub fn state(doing: &str, path: &Path, err: &io::Error) -> Self {
         Self::new(Reason::LocalState, format!("cannot {doing} {}: {err}", path.display()))
     }
@@ -72,18 +72,18 @@ impl Failure {
         Self::new(reason, format!("no {kind} `{}`{near}; {known}", name.escape_default()))
     }
 
-    /// The operating system gives no more threads or descriptors.
+    /// Reports that the operating system could not provide a thread or a file descriptor.
     #[expect(clippy::needless_pass_by_value, reason = "so that map_err takes it by name")]
     pub fn no_runtime(err: io::Error) -> Self {
         Self::new(Reason::LocalState, format!("cannot start: {err}"))
     }
 
-    /// The command panicked, and has said so.
+    /// Reports that the command panicked. The panic message has already been printed.
     pub(crate) fn broken() -> Self {
         Self::new(Reason::LocalState, "this is a fault of morpheus itself: please report what is said above")
     }
 
-    /// The exit code: it follows from the reason.
+    /// Returns the exit code that corresponds to the reason.
     pub fn exit(&self) -> Exit {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => Exit::Usage,
@@ -94,7 +94,7 @@ impl Failure {
         }
     }
 
-    /// `{"reason","message"}`.
+    /// Returns the error as a JSON object with the keys `reason` and `message`.
     pub fn json(&self) -> Value {
         json!({"reason": self.reason.code(), "message": self.message})
     }

@@ -1,5 +1,5 @@
-//! Files that must survive a power cut or a kill at any instruction: what stands at a path is always the old
-//! text or the new one, whole. The one place of this crate where a file is replaced.
+//! Atomic, durable file writes. After a power cut or a kill at any point, a file has either its complete old contents
+//! or its complete new contents.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -10,12 +10,12 @@ use tempfile::NamedTempFile;
 
 use crate::failure::Failure;
 
-/// Puts `text` at `path`, for its owner alone (0600), and returns once the disk has it.
+/// Atomically replaces the file at `path` with `text` (mode 0600), and syncs it to disk.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Failure> {
     replace_bytes(path, text.as_bytes())
 }
 
-/// The same of what may be no text.
+/// Atomically replaces the file at `path` with `bytes` (mode 0600), and syncs it to disk.
 pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     let put = || -> io::Result<()> {
@@ -28,7 +28,7 @@ pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     put().map_err(|err| Failure::state("write", path, &err))
 }
 
-/// Makes the directory at `path` and those above it, for their owner alone.
+/// Creates the directory at `path` and any missing parents, with mode 0700.
 pub(crate) fn make_dir(path: &Path) -> Result<(), Failure> {
     DirBuilder::new()
         .recursive(true)
@@ -37,7 +37,7 @@ pub(crate) fn make_dir(path: &Path) -> Result<(), Failure> {
         .map_err(|err| Failure::state("make the directory", path, &err))
 }
 
-/// Removes a directory with all that is in it; one that is gone is no failure.
+/// Removes a directory recursively. A missing directory is not an error.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), Failure> {
     match std::fs::remove_dir_all(path) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => Err(Failure::state("remove", path, &err)),

@@ -1,8 +1,8 @@
 //! morpheus: plants, grows, watches and tears down forests of NATS servers.
 //!
-//! A command is a function from its arguments to a `Done` or a `Failure`; what is decided is decided in pure functions
-//! (`forest::record`, `forest::report`), and only `ui` prints. Nothing but [`main`] reads the process's environment. This
-//! crate never imports the agent: it starts it as a program and asks it over HTTP.
+//! A command is a function from its arguments to an output or an error. Decisions are made in pure functions
+//! (`forest::record`, `forest::report`), and only `ui` prints. Only [`main`] reads the process environment. This crate
+//! never imports the agent: it runs it as a separate process and queries it over HTTP.
 #![expect(
     unreachable_pub,
     missing_docs,
@@ -40,7 +40,7 @@ use commands::completions;
 use environment::Environment;
 use provider::local::launch;
 
-/// The program: parses the command line, carries it out, and turns the outcome into output and an exit code.
+/// Parses the command line, runs the command, prints its outcome and returns the exit code.
 pub fn main() -> ExitCode {
     forest_core::umask::restrict();
     let words: Vec<OsString> = std::env::args_os().collect();
@@ -60,8 +60,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Installs the one TLS provider of the process; once more does nothing.
+/// Installs the process-wide TLS provider. Further calls have no effect.
 pub fn install_tls() {
-    // A second call only says that it is there already.
+    // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

@@ -1,4 +1,4 @@
-//! morpheus: hands over.
+//! The entry point of the `morpheus` binary. The implementation is in the library.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Pleasant names for forests whose planter gave none.
+//! Generates readable names for forests that are planted without `--name`.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -14,7 +14,8 @@ const SECOND: [&str; 16] = [
     "pine", "rowan", "willow", "wood",
 ];
 
-/// A name that is not `taken`; the same for the same seed. A number is added once all are taken.
+/// Returns a name that is not `taken`, deterministically for a given seed. A number is appended once all word pairs are
+/// taken.
 pub(crate) fn fresh(seed: u64, taken: impl Fn(&ForestId) -> bool) -> ForestId {
     let words = FIRST.len() * SECOND.len();
     let start = usize::try_from(seed % words as u64).unwrap_or_default();
@@ -32,7 +33,7 @@ pub(crate) fn fresh(seed: u64, taken: impl Fn(&ForestId) -> bool) -> ForestId {
         .expect("there are more names than forests")
 }
 
-/// A number that follows from a forest's name and the directory it is kept in (FNV-1a).
+/// Derives a seed from a forest's name and its state directory (FNV-1a).
 pub(crate) fn seed(name: &ForestId, root: &Path) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let bytes = root.as_os_str().as_bytes().iter().chain(name.as_str().as_bytes());
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hundreds_of_forests_have_names_of_their_own() {
+    fn generated_names_stay_unique_for_hundreds_of_forests() {
         let mut taken = HashSet::new();
         for _ in 0..600 {
             let name = fresh(7, |name| taken.contains(name));

@@ -1,13 +1,14 @@
-//! What others said, made fit to be shown. Nodes, journals, ssh, servers, providers and whoever writes the registry may say
-//! what they like, and a terminal obeys some of it: it clears itself, renames its window, types for its user, or shows
-//! text the wrong way round. The printer sends all text through [`text`], whoever wrote it. JSON keeps the truth: there
-//! the same characters stand as escapes.
+//! Sanitizes untrusted text for display.
+//!
+//! Text from nodes, journals, ssh, servers, providers and the registry can contain control sequences that clear the
+//! terminal, change its title, inject input or reverse the text direction. The printer passes all text through
+//! [`text`], regardless of its source. JSON output preserves these characters as escapes.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Text that is shown and not obeyed: line ends stay, tabs become blanks, colours are left out, and every other control
-/// character is written out, like `\u{1b}`.
+/// Makes text safe for a terminal. Newlines are kept, tabs become spaces, colour codes are removed, and every other
+/// control character is escaped, like `\u{1b}`.
 pub(crate) fn text(text: &str) -> Cow<'_, str> {
     if !text.contains('\u{1b}') {
         return shown(text);
@@ -24,7 +25,7 @@ pub(crate) fn text(text: &str) -> Cow<'_, str> {
     out.into()
 }
 
-/// What follows a colour, whose first character was an escape.
+/// Takes the text after an escape character. If it starts with a colour code, returns the text after that code.
 fn behind_colour(part: &str) -> Option<&str> {
     let numbers = part.strip_prefix('[')?;
     numbers.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').strip_prefix('m')
@@ -40,13 +41,13 @@ fn shown(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// The same text in JSON, whose strings may have any of these characters.
+/// Escapes the unsafe characters in serialized JSON, without changing its value.
 pub(crate) fn json(json: &str) -> Cow<'_, str> {
-    // All of them are below U+10000, and none stands outside of strings.
+    // All unsafe characters are below U+10000, and they occur only inside strings.
     written_out(json, |out, c| _ = write!(out, "\\u{:04x}", u32::from(c)))
 }
 
-/// What others said as a part of a line of ours: it begins none of its own, which could pass for ours.
+/// Joins untrusted text into one line, so that it cannot forge a line of morpheus's own output.
 pub(crate) fn line(text: &str) -> String {
     let ends = ['\n', '\r', '\u{b}', '\u{c}', '\u{85}', '\u{2028}', '\u{2029}'];
     let parts = text.split(ends).map(str::trim_end).filter(|part| !part.is_empty());
@@ -67,7 +68,7 @@ fn written_out(text: &str, write: impl Fn(&mut String, char)) -> Cow<'_, str> {
     out.into()
 }
 
-/// Control characters but for the line's end, and those that order how text runs.
+/// Returns whether `c` is a control character other than newline, a Unicode line separator or a bidirectional control.
 fn is_obeyed(c: char) -> bool {
     match c {
         '\n' => false,
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_is_given_no_orders() {
+    fn control_characters_are_escaped_and_colour_codes_removed() {
         let said = "a\u{1b}]0;x\u{7}b\tc\u{9b}2J\u{202e}d\r\nä 木 👩\u{200d}💻";
         assert_eq!(text(said), "a\\u{1b}]0;x\\u{7}b c\\u{9b}2J\\u{202e}d\\u{d}\nä 木 👩\u{200d}💻");
         assert_eq!(text("\u{1b}[31;1mred\u{1b}[0m \u{1b}[2J\u{1b}"), "red \\u{1b}[2J\\u{1b}");
@@ -93,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_said(said in "\\PC{0,5}[\\x00-\\xff\\u{2020}-\\u{206f}]{0,20}") {
+        fn any_text_is_sanitized_and_json_keeps_its_value(said in "\\PC{0,5}[\\x00-\\xff\\u{2020}-\\u{206f}]{0,20}") {
             let harmless = |c: char| c == '\n' || !is_obeyed(c);
             prop_assert!(text(&said).chars().all(harmless));
             prop_assert!(!text(&line(&said)).contains('\n'));

@@ -1,7 +1,7 @@
-//! Words for a shell on another machine. ssh joins what it is given with blanks, and root's shell there takes it apart
-//! again: every word of a remote command goes through this one function, whatever it is.
+//! Quoting for remote shell commands. ssh joins its arguments with spaces and the remote root shell splits them again,
+//! so every argument of a remote command must be quoted here.
 
-/// `word` as one word of a POSIX shell, none of whose characters means anything there.
+/// Quotes `word` so that a POSIX shell reads it as one literal argument.
 pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
@@ -13,7 +13,7 @@ mod tests {
 
     use super::*;
 
-    /// What a real shell makes of the quoted words.
+    /// Passes the quoted words through a real shell, and returns the arguments that it parsed.
     fn read_by_a_shell(words: &[String]) -> Vec<String> {
         let line: Vec<String> = words.iter().map(|word| quoted(word)).collect();
         let script = format!(r"printf '%s\0' {}", line.join(" "));
@@ -24,8 +24,8 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_comes_through_a_shell_unharmed() {
-        // No argument can hold a NUL. The last ones begin with each byte that may begin a character.
+    fn quoting_preserves_every_byte_through_a_real_shell() {
+        // An argument cannot contain NUL. The sampled higher code points cover every UTF-8 lead byte.
         let more = (0x100..0x11_0000).step_by(0x40).filter_map(char::from_u32);
         let chars: Vec<char> = ('\u{1}'..='\u{ff}').chain(more).collect();
         let bytes: BTreeSet<u8> = chars.iter().flat_map(|c| c.to_string().into_bytes()).collect();

@@ -1,5 +1,5 @@
-//! The registry as the commands use it: read, and changed by the one algorithm that every program follows, through
-//! whichever door it lies behind.
+//! The registry client of the commands. It reads and updates the registry and the secrets on any backend, with the same
+//! update algorithm as every other writer.
 
 use std::path::Path;
 use std::str::FromStr as _;
@@ -22,30 +22,31 @@ use crate::files;
 use crate::ui::interrupt;
 use crate::webdav::{Client, WebDav};
 
-/// So long a rehearsal waits for whoever has the lease.
+/// Maximum wait for the lease during a trial update.
 const REHEARSAL: Duration = Duration::from_secs(10);
 
-/// The registry's directory.
+/// A client for the directory that holds the registry and the secrets.
 pub struct Store {
     door: Box<dyn Door>,
     files: Files,
-    /// What nodes of this machine keep of it.
+    /// The cached registries of local nodes.
     copies: Vec<Registry>,
 }
 
 impl Store {
-    /// The registry of the local forests, whose directory is made if need be. Updaters of this machine stand in a `queue`.
-    /// What it has lost, its nodes know still, also those that do not run: by their `copies`.
+    /// Opens the registry of the local forests, creating its directory if needed. Local writers take turns through the
+    /// `queue` lock. Data that the registry has lost is restored from `copies`, the caches of local nodes, including
+    /// stopped ones.
     pub fn local(registry: &Path, queue: &Path, copies: Vec<Registry>) -> Result<Self, Failure> {
         files::make_dir(registry.parent().unwrap_or(Path::new("/")))?;
         let store = Self::directory(registry, Some(Arc::new(Queue::new(queue.to_owned()))))?;
         Ok(Self { copies, ..store })
     }
 
-    /// The registry that is configured. A server is not asked anything yet.
+    /// Opens the configured registry. A remote server is not contacted yet.
     ///
     /// # Errors
-    /// [`Failure`] where there is no such directory, or no HTTP to be had.
+    /// Returns a [`Failure`] if the directory does not exist or the HTTP client cannot be created.
     pub fn configured(at: RegistryAt) -> Result<Self, Failure> {
         match at {
             RegistryAt::Directory(path) => Self::directory(&path, None),
@@ -64,14 +65,15 @@ impl Store {
         Ok(Self { door: Box::new(door), files: Files::of(&name), copies: Vec::new() })
     }
 
-    /// The registry with what the nodes here know and it has lost; `None`: nothing.
+    /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
     fn recalled(&self, registry: &Registry) -> Option<Registry> {
         self.copies
             .iter()
             .fold(None, |whole, copy| whole.as_ref().unwrap_or(registry).recalled(copy).or(whole))
     }
 
-    /// The registry as it stands; a missing one is empty, unless a last good copy of it is there; a missing directory is not.
+    /// Reads the current registry. A missing file counts as an empty registry, unless a last good copy exists. A
+    /// missing directory is an error.
     pub fn read(&self) -> Result<Registry, Failure> {
         let found = match read(&*self.door, &SystemClock, &Limits::default(), &self.files) {
             Ok(snapshot) => {
@@ -87,10 +89,10 @@ impl Store {
         Ok(self.recalled(&found).unwrap_or(found))
     }
 
-    /// Changes the registry. Waits for others, two minutes at most.
+    /// Updates the registry, waiting up to two minutes for other writers.
     ///
     /// # Errors
-    /// The change's own, or a [`Failure`] that says who or what is in the way.
+    /// Returns the change's own error, or a [`Failure`] that explains what blocked the update.
     pub fn update(
         &self,
         mut change: impl FnMut(&Registry) -> Result<Option<Registry>, Failure>,
@@ -102,10 +104,10 @@ impl Store {
         })
     }
 
-    /// The secrets of `forest`.
+    /// Reads the secrets of `forest`.
     ///
     /// # Errors
-    /// [`Failure`] where they cannot be read, or there are none.
+    /// Returns a [`Failure`] if they are missing or unreadable.
     pub fn secrets(&self, forest: &ForestId) -> Result<Secrets, Failure> {
         let files = secrets::files(forest);
         match read::<Secrets>(&*self.door, &SystemClock, &Limits::default(), &files) {
@@ -121,7 +123,7 @@ impl Store {
         }
     }
 
-    /// Changes the secrets of `forest`, which have to be there.
+    /// Updates the secrets of `forest`, which must already exist.
     pub fn update_secrets(
         &self,
         forest: &ForestId,
@@ -130,7 +132,7 @@ impl Store {
         self.change(&UpdateOptions { files: secrets::files(forest), ..UpdateOptions::default() }, change)
     }
 
-    /// Gives variables to the engines of `forest`, whose secrets need not be there yet.
+    /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
     pub fn put_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), Failure> {
         match self.door.mkdir(secrets::DIR) {
             Err(err) if err.kind != Kind::Exists => return Err(failed(&err)),
@@ -150,10 +152,10 @@ impl Store {
         changed(&*self.door, &Limits::default(), options, change)
     }
 
-    /// Deletes the secrets of `forest`, every copy of them; that there are none is no failure.
+    /// Deletes the secrets of `forest`, including backup and quarantined copies. Missing secrets are not an error.
     ///
     /// # Errors
-    /// [`Failure`] naming what cannot be deleted.
+    /// Returns a [`Failure`] that names the file that could not be deleted.
     pub fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure> {
         let files = secrets::files(forest);
         let copies = format!("{}.corrupt-", files.file);
@@ -171,7 +173,7 @@ impl Store {
                 _ => {}
             }
         }
-        // Only an empty one goes.
+        // This succeeds only if the directory is empty.
         let _ = self.door.rmdir(secrets::DIR);
         Ok(())
     }
@@ -181,15 +183,16 @@ impl Store {
     }
 }
 
-/// Does at `door` what an update does: takes the real lease, writes and replaces a document of its own, and takes it
-/// away again.
+/// Runs a trial update on a backend. It takes the real lease, writes and replaces a scratch document, and deletes it
+/// again.
 ///
 /// # Errors
-/// [`Failure`], as an update would have it; somebody who keeps the lease is named after some seconds.
+/// Returns the [`Failure`] that a real update would return. If the lease stays held for several seconds, the error
+/// names its holder.
 pub fn rehearse(door: &dyn Door) -> Result<(), Failure> {
-    // An interruption waits until its files are gone.
+    // Delay an interruption until the scratch files are deleted.
     let _under_way = interrupt::Change::begin();
-    // The next holders sweep names that begin so.
+    // Later lease holders clean up files with this prefix.
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
     let files = Files { last_good: format!("{file}.good"), file };
     let options = UpdateOptions { create_missing: true, files, intent: None };
@@ -232,7 +235,7 @@ fn changed<D: Document>(
     }
 }
 
-/// The error of a door names its path or URL itself.
+/// Converts a backend error, which already names its path or URL, to a command error.
 pub fn failed(err: &DoorError) -> Failure {
     let reason = err.reason();
     let sentence = chain(err);

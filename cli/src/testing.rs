@@ -1,6 +1,6 @@
-//! What the tests of other crates look into, and the manual is made of. Nothing else does.
+//! Internals that are exposed only for the tests of other crates and for the manual generator.
 
-/// All that can be asked.
+/// Returns the complete command-line definition.
 pub fn command_line() -> clap::Command {
     <crate::commands::Cli as clap::CommandFactory>::command()
 }

@@ -1,5 +1,7 @@
-//! A command at work. It has a thread of its own, which may be held up by a disk or a server for as long as those take;
-//! timers, connections and children live on another, and the process's first thread listens for Ctrl-C all the while.
+//! Runs a command on its own thread, which may block on a disk or a server for any length of time.
+//!
+//! Timers, connections and child processes are driven by a runtime worker thread. The main thread listens for Ctrl-C
+//! and SIGTERM throughout.
 
 use std::process::ExitCode;
 use std::thread;
@@ -16,12 +18,12 @@ use crate::failure::Failure;
 use crate::ui::interrupt::changes_end;
 use crate::ui::{Done, Ui};
 
-/// What a first thread has: futures of commands are made for it.
+/// The stack size of the command thread. It matches a main thread's, because command futures are large.
 const STACK: usize = 8 << 20;
 
 type Outcome = Result<Done, Failure>;
 
-/// Runs the command to its end, or to its interruption; the process's exit code.
+/// Runs the command until it completes or is interrupted, and returns the exit code.
 pub fn run(cli: Cli, env: Environment, ui: &Ui) -> ExitCode {
     match start(cli, env, ui) {
         Ok(done) => ui.done(&done),
@@ -35,7 +37,7 @@ fn start(cli: Cli, env: Environment, ui: &Ui) -> Outcome {
         Builder::new_multi_thread().worker_threads(1).enable_all().build().map_err(Failure::no_runtime)?;
     let outcome = begin(cli, env, ui, &runtime)?;
     let end = runtime.block_on(listen(outcome, ui));
-    // Who is still asked, such as a name server that is silent, is not waited for.
+    // Do not wait for pending blocking work, such as a DNS lookup that hangs.
     runtime.shutdown_background();
     end
 }
@@ -49,7 +51,7 @@ fn begin(
     let (done, outcome) = oneshot::channel();
     let (handle, ui) = (runtime.handle().clone(), ui.clone());
     let work = move || {
-        // Nobody listens any more only while the process ends.
+        // The receiver is dropped only when the process is exiting.
         let _ = done.send(handle.block_on(crate::commands::run(cli, &env, &ui)));
     };
     let thread = thread::Builder::new().name("command".to_owned()).stack_size(STACK);
@@ -57,8 +59,8 @@ fn begin(
     Ok(outcome)
 }
 
-/// Until the command has ended. Interrupted, the process says what is left and ends as by the signal itself, which is
-/// what a shell goes by.
+/// Waits for the command to complete. On an interruption it prints the resume hint and terminates the process by the
+/// same signal, so that the shell sees the interruption.
 async fn listen(mut outcome: oneshot::Receiver<Outcome>, ui: &Ui) -> Outcome {
     let mut interrupts = signal(SignalKind::interrupt()).map_err(Failure::no_runtime)?;
     let mut terminations = signal(SignalKind::terminate()).map_err(Failure::no_runtime)?;
@@ -71,10 +73,10 @@ async fn listen(mut outcome: oneshot::Receiver<Outcome>, ui: &Ui) -> Outcome {
         if let Some(_quiet) = ui.interrupted() {
             tokio::select! {
                 () = changes_end() => {}
-                // Once more: at once.
+                // A second Ctrl-C exits immediately.
                 _ = interrupts.recv() => {}
             }
-            // Does not come back.
+            // This call does not return.
             let _ = emulate_default_handler(signal);
         }
     }

@@ -1,5 +1,7 @@
-//! The readers of what others can write, on the corpus of `make fuzz` and on texts that are made to be big: no panic, no
-//! hang, and no more memory than 64 MB. One test alone in its process, whose memory it measures.
+//! Runs the parsers of untrusted input on the corpus of `make fuzz` and on inputs built to expand. They must not panic,
+//! hang or use more than 64 MB.
+//!
+//! This is the only test in its binary, because it measures the memory of the process.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -11,11 +13,11 @@ use std::time::{Duration, Instant};
 mod readers;
 
 const MOST_MEMORY: u64 = 64 << 20;
-/// For a build without optimization on a busy machine; some milliseconds are usual.
+/// The time limit per input, sized for a debug build on a busy machine. A few milliseconds are typical.
 const LONGEST: Duration = Duration::from_secs(30);
 
 #[test]
-fn every_reader_ends_soon_and_in_little_memory() {
+fn every_parser_stays_within_time_and_memory_limits() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
     let bombs = bombs();
     for (name, read) in readers::ALL {
@@ -24,7 +26,7 @@ fn every_reader_ends_soon_and_in_little_memory() {
         assert!(!seeds.is_empty(), "{name} has no corpus");
         for (what, bytes) in seeds.iter().chain(&bombs) {
             let (before, begun) = (memory("VmRSS:"), Instant::now());
-            // The peak is that of now, from here on.
+            // Reset the peak memory counter to the current usage.
             fs::write("/proc/self/clear_refs", "5").unwrap();
             read(bytes);
             let (taken, took) = (memory("VmHWM:").saturating_sub(before), begun.elapsed());
@@ -34,7 +36,7 @@ fn every_reader_ends_soon_and_in_little_memory() {
     }
 }
 
-/// Texts of up to the most bytes that are read of any file, of which a reader might make a hundred times as much.
+/// Returns inputs as large as the file size limits allow, which a parser might expand a hundredfold.
 fn bombs() -> Vec<(String, Vec<u8>)> {
     let (json, yaml) = (2 << 20, 1 << 20);
     let mut texts = Vec::new();
@@ -74,7 +76,7 @@ fn bombs() -> Vec<(String, Vec<u8>)> {
     texts
 }
 
-/// Of this process, in bytes.
+/// Returns a memory statistic of this process, in bytes.
 fn memory(key: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();

@@ -1,4 +1,5 @@
-//! `morpheus check`: what is wrong with the set-up of this laptop for forests on other machines, and the fix.
+//! `morpheus check`: verifies that the operator's machine is set up for remote forests, and suggests a fix for each
+//! problem.
 
 use std::path::Path;
 

@@ -1,5 +1,7 @@
-//! What a shell is told that completes a command line: commands and options, and the names of forests and nodes as the
-//! registries have them at that moment. The script of `morpheus completions` asks for it through the environment.
+//! Shell completion for commands, options, and the forest and node names that are currently in the registries.
+//!
+//! The script that `morpheus completions` prints requests candidates by running morpheus with an environment variable
+//! set.
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -28,12 +30,12 @@ pub struct Completions {
     pub shell: Shell,
 }
 
-/// The variable by which the script asks.
+/// The environment variable with which the script requests completions.
 const ASKS: &str = "COMPLETE";
-/// So long a person is kept waiting for a registry that lies on a server.
+/// Maximum wait for a remote registry while completing a command line.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The script that makes `shell` ask this program.
+/// Returns the script that registers morpheus as its own completer in `shell`.
 pub fn script(shell: Shell) -> String {
     let (mut script, name) = (Vec::new(), "morpheus");
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
@@ -43,7 +45,7 @@ pub fn script(shell: Shell) -> String {
     String::from_utf8_lossy(&script).trim().to_owned()
 }
 
-/// Answers a shell that asks; `None`: none does.
+/// Handles a completion request and returns the exit code. Returns `None` if this run is not a completion request.
 pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
     env.get(ASKS)?;
     let here = std::env::current_dir().ok();
@@ -51,7 +53,7 @@ pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
     match asked.try_complete(words.iter().cloned(), here.as_deref()) {
         Ok(answered) => answered.then_some(ExitCode::SUCCESS),
         Err(err) => {
-            // Whoever completes a line shows no error.
+            // There is nowhere to report a failure to print during completion.
             let _ = err.print();
             Some(ExitCode::FAILURE)
         }
@@ -92,7 +94,7 @@ fn completer(id: &str, env: Environment, words: Vec<OsString>) -> Option<ArgValu
     }
 }
 
-/// Those that begin so and do not stand there yet.
+/// Returns the names that start with the typed prefix and are not already on the command line.
 fn fitting(
     begun: &OsStr,
     words: &[OsString],
@@ -103,13 +105,13 @@ fn fitting(
     names.filter(|name| name.starts_with(&*begun) && is_new(name)).map(CompletionCandidate::new).collect()
 }
 
-/// Every forest with its nodes: of this machine, and of the configured registry where that answers soon.
+/// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.
 fn known(env: &Environment) -> Vec<(String, Vec<String>)> {
     let here = layout(env).ok().filter(|layout| layout.registry().exists());
     let here = here.and_then(|layout| store(&layout).ok()?.read().ok());
     let (tell, told) = mpsc::channel();
     let env = env.clone();
-    // One that is not heard any more ends with the process.
+    // After a timeout the thread is abandoned, and it stops when the process exits.
     thread::spawn(move || tell.send(configured(&env)));
     let there = told.recv_timeout(PATIENCE).ok().flatten();
     here.iter().chain(&there).flat_map(forests).collect()

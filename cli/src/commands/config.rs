@@ -1,4 +1,4 @@
-//! `morpheus config`
+//! `morpheus config`: shows and edits the configuration file.
 
 use std::io::{BufRead, IsTerminal, stdin};
 use std::path::{Path, PathBuf};
@@ -122,7 +122,8 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))
 }
 
-/// One line of standard input; on a terminal a secret is not shown while it is typed.
+/// Reads the value of `key` as one line from standard input. On a terminal it shows a prompt, and hides the input of a
+/// secret.
 pub(super) fn ask(key: &str, asked: &str) -> Result<Secret, Failure> {
     let hidden = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
     if stdin().is_terminal() {
@@ -136,7 +137,7 @@ pub(super) fn ask(key: &str, asked: &str) -> Result<Secret, Failure> {
     let mut line = String::new();
     let read = stdin().lock().read_line(&mut line);
     if let Some(shown) = &hidden {
-        // What was typed was read; a terminal that cannot be put back is the shell's to mend.
+        // The input has been read, so a failure to restore the terminal is left to the shell.
         let _ = tcsetattr(stdin(), OptionalActions::Flush, shown);
         note("", "\n");
     }

@@ -1,5 +1,7 @@
-//! `morpheus connect`: a way for clients into a forest. A local one has it already; of another machine's engine, which
-//! listens for its own machine's clients alone, ssh brings the port here.
+//! `morpheus connect`: gives clients access to a forest.
+//!
+//! A local forest is reachable directly. A remote engine accepts clients only on loopback, so its port is forwarded
+//! through an ssh tunnel.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -28,13 +30,13 @@ use crate::provider::{Context, OnForest};
 use crate::ui::{Done, Ui};
 
 const CLIENT_PORT: u16 = 4222;
-/// So long the tunnel may take to stand.
+/// Maximum wait for the tunnel to accept connections.
 const OPENING: Duration = Duration::from_secs(20);
-/// Between two looks whether it does.
+/// Interval between checks of whether the tunnel is up.
 const LOOK: Duration = Duration::from_millis(100);
-/// So long ssh's last words are waited for once it has ended.
+/// Maximum wait for the rest of ssh's stderr after ssh has exited.
 const LAST_WORDS: Duration = Duration::from_secs(5);
-/// So many bytes of what ssh says are kept.
+/// Number of trailing bytes of ssh's stderr that are kept for the error message.
 const TAIL: usize = 4096;
 
 /// `connect`
@@ -94,7 +96,8 @@ impl OnForest for Connect {
 }
 
 impl Connect {
-    /// By what the nats command gets in; where nobody has a key, it does so to a forest of this machine alone.
+    /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
+    /// client port is directly reachable gets a context.
     async fn contexts<P: Provider>(&self, forest: &Forest<'_, P>, ring: &Keyring) -> Result<Done, Failure> {
         let name = &self.forest;
         let contexts = if ring.users().is_empty() {
@@ -119,7 +122,7 @@ impl Connect {
         Ok(Done::new(json!({"forest_id": name, "contexts": contexts}), text))
     }
 
-    /// The first node that is well, else the first whose agent answers.
+    /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
     fn best<'a>(&self, looks: &'a [Look]) -> Result<&'a Look, Failure> {
         let is_well =
             |look: &&Look| look.health.as_ref().is_ok_and(|health| health.report.status != Status::Fail);
@@ -130,7 +133,7 @@ impl Connect {
         })
     }
 
-    /// Where this machine's clients find the node's engine.
+    /// Reports the client address of a node that is reachable without a tunnel.
     async fn here<P: Provider>(&self, provider: &P, target: &Target) -> Result<Done, Failure> {
         let looks = provider.http().look(std::slice::from_ref(target)).await;
         let address = looks.first().and_then(Look::client).ok_or_else(|| {
@@ -154,7 +157,7 @@ impl Connect {
     }
 }
 
-/// A command as a person types it.
+/// Returns the file name of the command's program, followed by its arguments.
 fn words(command: &Command) -> Vec<String> {
     let command = command.as_std();
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
@@ -164,7 +167,7 @@ fn words(command: &Command) -> Vec<String> {
         .collect()
 }
 
-/// Opens the tunnel, and keeps it until it ends.
+/// Opens the tunnel and keeps it open until ssh exits or the operator interrupts the command.
 async fn open(
     mut command: Command,
     target: &Target,
@@ -178,7 +181,7 @@ async fn open(
     };
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|err| failed(&err.to_string()))?;
-    // Read while it runs: a tunnel that complains for long must not stand still before a full pipe.
+    // Drain stderr continuously, because ssh would block on a full pipe.
     let said = child.stderr.take().map(|stderr| tokio::spawn(tail(stderr)));
     let mut interrupted = pin!(ui.hears_interruptions()?);
     let begun = Instant::now();
@@ -198,7 +201,7 @@ async fn open(
         tokio::select! {
             ended = child.wait() => {
                 let said = match said {
-                    // What a process of its own keeps open never ends.
+                    // A child of ssh can keep the pipe open indefinitely.
                     Some(said) => tokio::time::timeout(LAST_WORDS, said).await.ok().and_then(Result::ok),
                     None => None,
                 }
@@ -212,7 +215,7 @@ async fn open(
     }
 }
 
-/// Reads all that a program says; the last of it. What cannot be read is no complaint.
+/// Reads a stream to its end and returns the last bytes. A read error counts as the end of the stream.
 async fn tail(mut from: impl AsyncRead + Unpin) -> String {
     let (mut kept, mut buffer) = (Vec::new(), vec![0; TAIL]);
     while let Ok(read @ 1..) = from.read(&mut buffer).await {
@@ -229,7 +232,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_says_much_is_not_held_up_and_the_last_words_are_kept() {
+    async fn tail_drains_long_output_and_keeps_its_end() {
         let (mut from, to) = tokio::io::duplex(64);
         let said = tokio::spawn(tail(to));
         for _ in 0..10_000 {

@@ -1,5 +1,5 @@
-//! `morpheus doctor`: everything that a person should do about a forest, the most urgent first; and, for whoever is asked
-//! for help, a file with all that its nodes tell.
+//! `morpheus doctor`: lists the problems of a forest with their remedies, the most urgent first. It can also write a
+//! support bundle with the state and logs of all nodes.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -36,9 +36,9 @@ pub struct Doctor {
     pub bundle: Option<PathBuf>,
 }
 
-/// So far back the logs of a bundle go.
+/// Maximum age of the log lines in a support bundle.
 const LOGS: SignedDuration = SignedDuration::from_mins(15);
-/// So many of their lines there are at most, the last ones.
+/// Maximum number of log lines in a support bundle. The newest are kept.
 const MOST: usize = 20_000;
 
 impl OnForest for Doctor {
@@ -69,7 +69,7 @@ impl OnForest for Doctor {
         let masks = Masks::default();
         match provider.store().secrets(&forest.plan.id) {
             Ok(secrets) => masks.hide(&secrets.values()),
-            // The forest was never founded.
+            // The forest was never bootstrapped, so there are no secrets to redact.
             Err(err) if err.reason == Reason::SecretsMissing => {}
             Err(err) => {
                 let message =
@@ -101,7 +101,7 @@ impl OnForest for Doctor {
     }
 }
 
-/// The last lines of all nodes, as far as they can be had.
+/// Collects the recent log lines of all nodes. A failure is appended as an `error` entry.
 async fn logs<P: Provider>(provider: &P, forest: &Forest<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(LOGS).ok();
@@ -143,7 +143,7 @@ impl Doctor {
         Done::new(json!({"forest_id": forest, "findings": found}), text).with_problem(problem)
     }
 
-    /// Writes the bundle, which must not be there yet.
+    /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.
     async fn write(
         &self,
         path: &Path,
@@ -169,7 +169,7 @@ impl Doctor {
     }
 }
 
-/// All that a node tells, as it came; what does not answer says so.
+/// Collects the raw health and monitoring responses of a node. A failed request is stored as its error message.
 async fn node(http: &Http, look: &Look) -> Value {
     let Target { node, ip, health_port, monitor_port, .. } = &look.target;
     let questions = [
@@ -189,7 +189,7 @@ async fn node(http: &Http, look: &Look) -> Value {
     all.into()
 }
 
-/// The same with nothing that opens anything.
+/// Redacts secrets from every string value in the JSON.
 fn masked(value: Value, masks: &Masks) -> Value {
     match value {
         Value::String(text) => masks.over(text.as_bytes()).unwrap_or(text).into(),

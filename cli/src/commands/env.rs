@@ -1,4 +1,4 @@
-//! `morpheus env`: the variables that the engines of a forest are given, their names shown, their values replaced.
+//! `morpheus env`: lists the names of the environment variables of a forest's engines, and sets their values.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `morpheus events`: what changed on the nodes of a forest lately, in the order in which it did.
+//! `morpheus events`: shows the recent events of all nodes of a forest in chronological order.
 
 use clap::Args;
 use forest_core::id::ForestId;
@@ -80,12 +80,12 @@ impl Events {
     }
 }
 
-/// By their times, and no older than `since`. What bears no time is left out.
+/// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.
 pub(super) fn merged(events: Vec<(&str, Event)>, since: Option<Timestamp>) -> Vec<(&str, Event)> {
     let dated = events.into_iter().filter_map(|(node, event)| Some((event.time.parse().ok()?, node, event)));
     let mut dated: Vec<(Timestamp, &str, Event)> =
         dated.filter(|(time, ..)| since.is_none_or(|since| *time >= since)).collect();
-    // Those of one second stay in the order in which their node told them.
+    // The sort is stable, so events within the same second keep the order that their node reported.
     dated.sort_by_key(|(time, ..)| *time);
     dated.into_iter().map(|(_, node, event)| (node, event)).collect()
 }
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_of_all_nodes_come_in_the_order_of_their_times() {
+    fn events_of_all_nodes_are_sorted_and_filtered_by_time() {
         let event = |time: &str| Event { time: time.to_owned(), ..Event::default() };
         let events = vec![
             ("a", event("2026-11-22T20:16:55Z")),

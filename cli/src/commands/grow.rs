@@ -1,4 +1,4 @@
-//! `morpheus grow`: how loaded a forest is; more nodes; what does not fit together put right.
+//! `morpheus grow`: reports the load of a forest, adds nodes, and repairs drift between its record and its machines.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::ui::progress::Progress;
 use crate::ui::table::{or_dash, table};
 use crate::ui::{Done, Ui, counted};
 
-/// So long a forest may take to be well after a repair.
+/// Default wait for a forest to become healthy after a repair.
 const SETTLES: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -88,7 +88,7 @@ impl OnForest for Grow {
         Growing { provider, forest: &plan.id, args: self, ui: cx.ui, env: cx.env }.run().await
     }
 
-    /// Of whoever's making, how it is can be asked.
+    /// Reports the load of a forest that morpheus did not plant. Adding and repairing nodes is refused.
     async fn run_on_strangers(
         &self,
         registry: &Registry,
@@ -118,7 +118,7 @@ impl<P: Provider> Growing<'_, P> {
         if self.args.repair {
             outcomes.extend(self.repair().await?);
         }
-        // Whoever interrupts a repair, or whose repair fails, does not want to pay for more machines.
+        // After a failed or interrupted repair, do not create more machines that cost money.
         let stopped = outcomes.iter().any(|outcome| outcome.failure.is_some());
         let add = if stopped { 0 } else { self.add(&mut outcomes, &mut reasons).await? };
         let resume = format!("morpheus grow {} {}", self.forest, self.rest(add));
@@ -127,7 +127,7 @@ impl<P: Provider> Growing<'_, P> {
             if self.args.repair && problem.is_none() { self.settle().await } else { self.look().await };
         let mut report = match (looked, problem.as_ref()) {
             (Ok(report), _) => report,
-            // What stopped it says more than that the forest cannot be looked at now.
+            // The original failure is more useful than the failure to probe the forest afterwards.
             (Err(_), Some(problem)) => return Err(problem.clone()),
             (Err(unseen), None) => return Err(unseen),
         };
@@ -158,7 +158,7 @@ impl<P: Provider> Growing<'_, P> {
         Ok((registry, plan))
     }
 
-    /// Adds as many nodes as are wanted; how many.
+    /// Adds the requested number of nodes, and returns that number.
     async fn add(&self, outcomes: &mut Vec<Outcome>, reasons: &mut Vec<String>) -> Result<u8, Failure> {
         let seen = self.live()?.1.grown_at;
         let add = self.wanted(reasons).await?;
@@ -168,14 +168,14 @@ impl<P: Provider> Growing<'_, P> {
         let _held = self.provider.hold(self.forest, false)?;
         let (registry, plan) = self.live()?;
         let prepared = self.prepare(&registry, &plan, usize::from(add)).await?;
-        // As it would be recorded: a name that is taken is not recorded, for it would never get a machine.
+        // Check the names before recording them, because a node whose name is taken would never get a machine.
         let (_, planned, nodes) = record::grow(&registry, self.forest, add, &Worker::current())?;
         self.provider.is_free(&planned, &nodes).await?;
-        // First: what is recorded outlasts an interruption.
+        // Register the resume hint first, because the recorded nodes outlast an interruption.
         let progress = self.progress(add);
         let recorded = change(self.provider, |registry| {
             let plan = Plan::live(registry, self.forest)?;
-            // Of two that find the load too high at the same moment only one adds a node.
+            // If two `--auto` runs see high load at the same time, only one of them adds a node.
             match self.args.auto && plan.grown_at != seen {
                 true => Ok((None, plan, Vec::new())),
                 false => record::grow(registry, self.forest, add, &Worker::current()),
@@ -185,7 +185,7 @@ impl<P: Provider> Growing<'_, P> {
         Ok(add)
     }
 
-    /// Brings together again what does not fit, and has machines made or started anew that are gone.
+    /// Repairs drift, and recreates or restarts the nodes that are missing. Returns `None` if none is missing.
     async fn repair(&self) -> Result<Option<Outcome>, Failure> {
         let _held = self.provider.hold(self.forest, false)?;
         let lost = self.provider.repair(self.forest, &self.args.programs, self.ui).await?;
@@ -227,7 +227,7 @@ impl<P: Provider> Growing<'_, P> {
         Ok(prepared)
     }
 
-    /// The options of the command that goes on, once `add` nodes were recorded.
+    /// Returns the options that resume this command once `add` nodes have been recorded.
     fn rest(&self, add: u8) -> String {
         match (add, self.args.nodes) {
             (0, Some(nodes)) => format!("--repair --nodes {nodes}"),
@@ -236,7 +236,7 @@ impl<P: Provider> Growing<'_, P> {
         }
     }
 
-    /// How all nodes are.
+    /// Probes all nodes and returns their load and health.
     async fn look(&self) -> Result<GrowReport, Failure> {
         let (registry, plan) = self.live()?;
         let nodes = Forest::locate(self.provider, &registry, plan).await.nodes;
@@ -244,7 +244,8 @@ impl<P: Provider> Growing<'_, P> {
         Ok(report::grow(self.forest.as_str(), &looks, self.args.threshold).with_absent(nodes.absent))
     }
 
-    /// The same once nobody is ill any more, or for too long: a repaired node takes some seconds.
+    /// Probes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to
+    /// recover.
     async fn settle(&self) -> Result<GrowReport, Failure> {
         let until = Instant::now() + self.args.timeout.or(SETTLES);
         let mut progress = self.progress(0);
@@ -258,7 +259,7 @@ impl<P: Provider> Growing<'_, P> {
         }
     }
 
-    /// How many nodes to add, and why so many.
+    /// Decides how many nodes to add. With `--auto`, it appends the explanation to `reasons`.
     async fn wanted(&self, reasons: &mut Vec<String>) -> Result<u8, Failure> {
         let Grow { nodes, repair, auto, max_nodes, .. } = *self.args;
         if nodes.is_some() || !auto && (repair || !self.ui.may_ask()) {
@@ -290,12 +291,12 @@ impl<P: Provider> Growing<'_, P> {
     }
 }
 
-/// The first node that answers, and fails.
+/// Returns the first node that responds with the health status `fail`.
 fn ill(report: &GrowReport) -> Option<&report::NodeLoad> {
     report.nodes.iter().find(|node| node.health == Some(Verdict::Fail))
 }
 
-/// What is ill though all machines and agents are there.
+/// Returns an error for a node that is still unhealthy although its machine and agent are running.
 fn beyond_repair(report: &GrowReport) -> Option<Failure> {
     let node = ill(report)?;
     let why = node.error.as_deref().unwrap_or("its checks say why");
@@ -306,12 +307,13 @@ fn beyond_repair(report: &GrowReport) -> Option<Failure> {
     Some(Failure::new(Reason::NotHealthy, message))
 }
 
-/// Can there be no second node? NimsForest's port of monitoring is the machine's.
+/// Returns whether the forest is limited to one node. That applies to a local NimsForest, whose monitoring port is
+/// machine-wide.
 fn is_alone<P: record::Programs>(plan: &Plan<P>) -> bool {
     plan.network.is_some() && plan.programs.engine() == Some(EngineKind::Nimsforest)
 }
 
-/// `--auto`: one node more, or not, and why. Pure.
+/// Decides whether `--auto` adds a node, and returns the explanation. It does no I/O.
 fn automatic<P: record::Programs>(
     report: &GrowReport,
     plan: &Plan<P>,
@@ -333,7 +335,7 @@ fn automatic<P: record::Programs>(
     }
 }
 
-/// What a person is asked once the load is high.
+/// Returns the prompt that offers to add a node when the load is high.
 fn question(report: &GrowReport) -> String {
     format!("{}: add a node to {}?", report.reasons.first().map_or("", String::as_str), report.forest_id)
 }
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_added_for_load_alone_within_the_maximum_and_after_a_pause() {
+    fn auto_adds_a_node_only_under_load_below_the_maximum_and_after_the_cooldown() {
         let record =
             json!({"id": "grove", "status": "active", "planting": "p", "next_node": 4, "members": []});
         let mut plan: Plan<Option<Programs>> = serde_json::from_value(record).unwrap();

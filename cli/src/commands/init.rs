@@ -1,4 +1,4 @@
-//! `morpheus init`: a configuration to fill in; or, from a provider's token alone, one that works.
+//! `morpheus init`: writes a configuration template, or a working cloud configuration from only an API token.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::files;
 use crate::provider::{Context, Shared};
 use crate::ui::Done;
 
-/// What is asked for, and where to get it.
+/// The prompt for the API token, which includes where to create one.
 const TOKEN: &str =
     "an API token of Hetzner Cloud (console.hetzner.cloud: the project, Security, API tokens, Read & Write)";
 
@@ -45,7 +45,7 @@ pub(super) async fn run(args: &Init, cx: &Context<'_>) -> Result<Done, Failure> 
     }
 }
 
-/// Writes the template; a file that is there already is left alone.
+/// Writes the configuration template. Fails if a configuration file already exists.
 fn template(cx: &Context<'_>) -> Result<Done, Failure> {
     let found = find(cx.named, cx.env);
     if let Some(path) = found.path.as_ref().filter(|path| path.exists()) {
@@ -89,7 +89,7 @@ impl Init {
         let place = if exists { machine(&path, cx.env)? } else { config::Machine::default() }.location;
         let location = self.location.clone().unwrap_or(place);
         let kept = config::registry::password(&before, cx.env);
-        // What is known goes into the file first: cut short, this goes on by it.
+        // Save the token and the password first, so that an interrupted run can resume with them.
         let draft = |password: &Secret| {
             let values =
                 [("secrets.hetzner_api_token", token.expose()), ("registry.password", password.expose())];
@@ -122,7 +122,7 @@ fn set_in(text: &str, key: &str) -> bool {
     config::earlier::read(text).is_ok_and(|root| config::value(&root, key).is_some())
 }
 
-/// The text with these values, all else as it stands.
+/// Returns the configuration text with these values set and everything else unchanged.
 fn with(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, Failure> {
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
         edit::set(&text, key, value).ok_or_else(|| {

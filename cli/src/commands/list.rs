@@ -1,4 +1,4 @@
-//! `morpheus list`
+//! `morpheus list`: lists the forests in the local and the configured registry.
 
 use serde_json::json;
 
@@ -35,7 +35,8 @@ pub(super) fn run(cx: &Context<'_>) -> Result<Done, Failure> {
     Ok(Done::new(shape, text).with_problem(problem))
 }
 
-/// How far it is, and of one that is planted whether it runs.
+/// Returns the status column: the lifecycle status, or how many nodes are running if an active forest is partly or
+/// fully stopped.
 fn state(forest: &Listed) -> Option<String> {
     match (forest.status.as_deref(), forest.running) {
         (Some("active"), Some(0)) => Some("stopped".to_owned()),

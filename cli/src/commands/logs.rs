@@ -1,4 +1,4 @@
-//! `morpheus logs`
+//! `morpheus logs`: prints the logs of a forest's agents and engines.
 
 use clap::Args;
 use forest_core::reason::Reason;
@@ -33,7 +33,7 @@ pub struct Logs {
 }
 
 impl OnForest for Logs {
-    /// Prints line by line; as JSON, one object a line.
+    /// Streams the log line by line. JSON output has one object per line.
     async fn run<P: Provider>(
         &self,
         provider: &P,

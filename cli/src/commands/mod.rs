@@ -1,4 +1,4 @@
-//! The commands: each in a file of its own, with the arguments that it takes.
+//! The subcommands of morpheus. Each has its own file, which also defines its arguments.
 
 mod check;
 pub mod completions;
@@ -106,7 +106,7 @@ pub(crate) use usual::meant;
 /// Runs the command.
 ///
 /// # Errors
-/// [`Failure`], whose exit code is the process's.
+/// Returns the command's [`Failure`], which determines the exit code of the process.
 pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<Done, Failure> {
     let named = cli.global.config.as_deref();
     if let Some(found) = left_aside(named, env) {
@@ -147,7 +147,8 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<Done, Failure> 
     }
 }
 
-/// What of the configuration is for an earlier tool alone. A file that cannot be read is the business of whoever needs it.
+/// Returns a warning about legacy configuration sections that morpheus ignores. An unreadable file is not reported
+/// here, because the commands that need it report it.
 fn left_aside(named: Option<&Path>, env: &Environment) -> Option<String> {
     let path = crate::config::find(named, env).path?;
     let sections = crate::config::earlier::left_aside(&crate::config::load(&path).ok()?);
@@ -161,7 +162,7 @@ fn version() -> Done {
     Done::new(shape, format!("morpheus {}", *build::FULL))
 }
 
-/// A report as JSON.
+/// Serializes a report to JSON.
 fn json(report: &impl serde::Serialize) -> Value {
     serde_json::to_value(report).unwrap_or_default()
 }
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_command_definition_is_valid() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }

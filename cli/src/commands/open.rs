@@ -1,4 +1,4 @@
-//! `morpheus open`: the page that any node of a forest shows to a browser.
+//! `morpheus open`: opens the status page, which every node of a forest serves, in a browser.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -17,7 +17,7 @@ use crate::forest::record::Plan;
 use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 
-/// Programs that open a URL as a person likes it.
+/// Programs that open a URL in the default browser.
 const OPENERS: [&str; 2] = ["xdg-open", "open"];
 
 /// `open`
@@ -50,7 +50,7 @@ impl OnForest for Open {
 }
 
 impl Open {
-    /// The page of the first node that answers; a person at a terminal has it opened.
+    /// Returns the page URL of the first node that responds, and opens it in a browser if requested.
     async fn shown(&self, http: &Http, targets: &[Target], opens: bool) -> Result<Done, Failure> {
         let looks = http.look(targets).await;
         let target =
@@ -70,7 +70,7 @@ impl Open {
                     .spawn()
                     .is_ok()
             };
-            // Without a browser the address is enough.
+            // The URL is printed anyway, so a missing browser is not an error.
             let _ = OPENERS.iter().any(quiet);
         }
         let json = json!({"forest_id": self.forest, "node_id": target.node.as_str(), "url": url});

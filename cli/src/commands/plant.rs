@@ -1,4 +1,4 @@
-//! `morpheus plant`
+//! `morpheus plant`: creates a forest and waits until its nodes are healthy.
 
 use std::ffi::OsStr;
 
@@ -43,7 +43,7 @@ pub enum Word {
     Machine(String),
 }
 
-/// Reads a [`Word`]: what has an `@` is a machine.
+/// Parses a [`Word`]. An argument that contains `@` is an ssh destination.
 #[derive(Debug, Clone)]
 struct Words;
 
@@ -96,13 +96,13 @@ pub struct Plant {
     pub gifts: args::Gifts,
 }
 
-/// Without a word and a configuration there is nothing to go by.
+/// The error message for when neither the command line nor the configuration names a target.
 const WAYS: &str = "where? There is no configuration that says it, and no word either. Three ways:\n  \
                          morpheus plant local     on this machine, with nothing but nats-server installed\n  \
                          morpheus plant ssh root@a root@b root@c     on machines that you have\n  \
                          morpheus plant cloud     on machines of a provider\n\
                          For both of these morpheus init writes the configuration";
-/// Each machine is a node.
+/// The error message for when a size is given together with a list of machines.
 const ONE_EACH: &str = "each machine that is named becomes a node: leave the size and --nodes away";
 
 pub(super) async fn run(args: &Plant, cx: &Context<'_>) -> Result<Done, Failure> {
@@ -157,7 +157,7 @@ fn count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, Failure> {
     }
 }
 
-/// What is to be planted.
+/// The forest that the operator asked for.
 struct Wish<'a> {
     args: &'a Plant,
     programs: args::Programs,
@@ -183,7 +183,7 @@ impl Anywhere for Wish<'_> {
             let (monitoring, gifts) = (args.monitoring.unwrap_or_default(), brought.gifts.clone());
             Ok::<_, Failure>(Request { count: self.count, monitoring, gifts, ..request })
         };
-        // As it would be recorded: a name that is taken costs nothing yet.
+        // Compute the record without storing it, so that a name conflict is found before anything costs money.
         let (_, plan, nodes) = record::plant(&registry, &forest, &request(&registry)?, &Worker::current())?;
         self.fits(&plan, &brought)?;
         provider.is_free(&plan, &nodes).await?;
@@ -225,7 +225,8 @@ impl Wish<'_> {
         Ok(name.clone())
     }
 
-    /// Does what was asked for suit such a forest?
+    /// Rejects options that do not apply to this kind of forest, or that contradict the interrupted plant being
+    /// resumed.
     fn fits<P: record::Programs>(&self, plan: &Plan<P>, brought: &Brought) -> Result<(), Failure> {
         let message = if plan.programs.engine() == Some(EngineKind::NatsServer)
             && !brought.contents.is_empty()
@@ -247,7 +248,7 @@ impl Wish<'_> {
     }
 }
 
-/// What would be planted.
+/// Returns the output of a dry run.
 fn preview<P: Provider>(
     provider: &P,
     plan: &Plan<P::Programs>,
@@ -269,7 +270,7 @@ fn preview<P: Provider>(
     Ok(Done::new(super::json(&report), text))
 }
 
-/// What came of it; `next` goes on.
+/// Builds the output of the command. `next` is the command that resumes an unfinished plant.
 async fn done<P: Provider>(provider: &P, forest: &ForestId, outcome: &Outcome, next: &str) -> Done {
     let nodes = outcome.nodes.iter().map(|node| NodeAction {
         node_id: node.to_string(),
@@ -280,7 +281,7 @@ async fn done<P: Provider>(provider: &P, forest: &ForestId, outcome: &Outcome, n
     let report = ActionReport::new(forest, "plant", nodes.collect(), problem.as_ref());
     let mut text = report.table();
     if problem.is_none() {
-        // Of other machines none lets clients in but by a tunnel.
+        // Only local nodes accept clients directly. Remote nodes need a tunnel.
         let here = outcome.addresses.iter().filter(|(_, ip)| ip.is_loopback());
         let here: Vec<Target> = here.map(|(node, ip)| Target::at(node.clone(), *ip)).collect();
         let way = match connect(&client_urls(&provider.http().look(&here).await)) {
@@ -295,7 +296,7 @@ async fn done<P: Provider>(provider: &P, forest: &ForestId, outcome: &Outcome, n
     Done::new(super::json(&report), text).with_problem(problem)
 }
 
-/// How a client gets in: the addresses, and one command to paste.
+/// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.
 pub(super) fn connect(urls: &[String]) -> String {
     match urls.first() {
         None => String::new(),
@@ -310,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_word_a_meaning() {
+    fn target_and_size_may_each_be_given_only_once() {
         assert_eq!(words(&[Word::Local, Word::Large]).unwrap(), (Some(Place::Local), Some(5)));
         assert_eq!(words(&[Word::Medium]).unwrap(), (None, Some(3)));
         for wrong in [[Word::Local, Word::Cloud], [Word::Small, Word::Large]] {

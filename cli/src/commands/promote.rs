@@ -1,4 +1,4 @@
-//! `morpheus promote`: NimsForest moves to another node, whose own agent takes it over.
+//! `morpheus promote`: switches NimsForest over to another node. The agent of that node performs the switchover.
 
 use clap::Args;
 use forest_core::reason::Reason;
@@ -40,7 +40,7 @@ impl OnForest for Promote {
         provider.http().health(&target).await.map_err(silent)?;
         let seconds = format!("{}s", self.timeout.or(P::RESTART).as_secs());
         let told = forest.exec(node, &["promote", "--wait", &seconds], node, &mut progress).await?;
-        // None: it ran there already.
+        // The duration is absent if NimsForest was already running on the node.
         let took = told["seconds"].as_f64();
         let text = match took {
             Some(took) => format!("NimsForest runs on {node}, after {took:.1} s"),

@@ -1,4 +1,4 @@
-//! `morpheus rotate-secrets`
+//! `morpheus rotate-secrets`: rotates a forest's internal passwords, its CA, or the share accounts of its nodes.
 
 use clap::Args;
 use forest_core::id::ForestId;
@@ -52,13 +52,13 @@ impl OnForest for RotateSecrets {
         }
         let targets = || {
             let registry = provider.read()?;
-            // Where a node is asked is known from before; one that has left is not waited for.
+            // Reuse the addresses found at the start, but do not wait for a node that has left since.
             let stays = |target: &Target| registry.tombstone(id, &target.node).is_none();
             let known = asked.iter().filter(|target| stays(target)).cloned().collect();
             Ok(with_strangers(&registry, id, known))
         };
         let (store, http, authority) = (provider.store(), provider.http(), self.ca);
-        // Whoever finishes one that brings an authority finishes all of it.
+        // A resumed rotation that includes a new CA still replaces the CA, even without `--ca`.
         let under_way = store.secrets(id)?.record().and_then(|record| record.rotation.clone());
         let brings = authority || under_way.is_some_and(|rotation| rotation.authority.is_some());
         let rotator = Rotator { forest: id, store, http, targets: &targets, authority };
@@ -92,7 +92,7 @@ async fn renew_accounts<P: Provider>(forest: &Forest<'_, P>, cx: &Context<'_>) -
         undo: None,
     });
     let (mut nodes, mut problem) = (Vec::new(), None);
-    // One that cannot be reached holds up no other.
+    // An unreachable node must not block the others.
     for target in forest.all()? {
         let renewed = forest.provider.renew_account(forest, &target.node, &mut progress).await;
         nodes.push(acted_on(target, renewed.is_ok()));
@@ -110,7 +110,7 @@ fn acted_on(target: &Target, well: bool) -> NodeAction {
     }
 }
 
-/// The nodes that are known, and those that have registered themselves beside them: they live by the same secrets.
+/// Adds the self-registered nodes to the known ones, because they use the same secrets.
 fn with_strangers(registry: &Registry, forest: &ForestId, mut known: Vec<Target>) -> Vec<Target> {
     for target in registry.entries(forest).iter().filter_map(Target::of) {
         let is_known = known.iter().any(|known| known.node == target.node);

@@ -1,4 +1,4 @@
-//! `morpheus shrink`
+//! `morpheus shrink`: permanently removes nodes from a forest.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::forest::shrink::halfway;
 use crate::provider::{Context, OnForest};
 use crate::ui::{Done, by_name};
 
-/// So long the others may take to get used to it.
+/// Maximum wait for the remaining nodes to become healthy again.
 const SETTLES: Duration = Duration::from_secs(20);
 
 /// `shrink`
@@ -50,7 +50,7 @@ impl OnForest for Shrink {
         let shrunk = forest.shrink(&leavers, force, &mut progress).await;
         let problem = shrunk.fates.iter().find_map(|(_, _, end)| end.clone().err());
         if problem.is_none() && !force {
-            // A moment later all is well again with those who stay; where it is not, `status` says why.
+            // The remaining nodes normally recover within moments. If they do not, `status` shows the reason.
             let stays = |target: &&Target| !leavers.contains(&target.node);
             let stay: Vec<Target> = forest.nodes.targets.iter().filter(stays).cloned().collect();
             let _ = forest.patience(SETTLES).healthy(&id, &stay, &mut progress).await;

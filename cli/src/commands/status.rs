@@ -1,4 +1,4 @@
-//! `morpheus status`
+//! `morpheus status`: shows the health of a forest and of each node.
 
 mod wide;
 
@@ -36,11 +36,11 @@ pub struct Status {
     pub watch: bool,
 }
 
-/// Between two looks of somebody who watches.
+/// Refresh interval of `--watch`.
 const PAUSE: Duration = Duration::from_secs(2);
 
 impl Status {
-    /// Once, or again and again.
+    /// Shows the status once, or repeatedly with `--watch`.
     pub(super) async fn told(&self, cx: &Context<'_>) -> Result<Done, Failure> {
         if !self.watch {
             return on(&self.forest, self, cx).await;
@@ -107,7 +107,8 @@ impl OnForest for Status {
     }
 }
 
-/// Where the nodes of a forest are asked by the registry alone, and entries that name no node which could be asked.
+/// Returns the probe targets of a forest from its registry entries alone. Entries with an invalid ID or address are
+/// returned as orphans.
 pub(super) fn strangers(registry: &Registry, forest: &ForestId) -> (Vec<Target>, Vec<Orphan>) {
     let entries = registry.entries(forest);
     let lost = entries.iter().filter(|entry| Target::of(entry).is_none());
@@ -115,7 +116,10 @@ pub(super) fn strangers(registry: &Registry, forest: &ForestId) -> (Vec<Target>,
     (entries.iter().filter_map(Target::of).collect(), lost.collect())
 }
 
-/// `way`: how clients get in. `next`: what a person can do about a forest that is not healthy. `wide`: with all that is known.
+/// Renders the status report.
+///
+/// `way` explains how clients connect, `next` is the advice for an unhealthy forest, and `wide` adds the detailed
+/// tables.
 fn shown(report: &StatusReport, looks: &[Look], way: &str, next: &str, wide: bool) -> Done {
     let name = &report.forest_id;
     let has_roles = looks.iter().any(|look| look.role() != Role::None);
@@ -153,7 +157,8 @@ fn shown(report: &StatusReport, looks: &[Look], way: &str, next: &str, wide: boo
     Done::new(super::json(report), text).with_problem(problem)
 }
 
-/// By whom the nodes know each other, and for how long at least, where all of them encrypt what they say.
+/// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
+/// Returns `None` if no node does, or if one of them reports no certificate.
 fn encryption(looks: &[Look]) -> Option<String> {
     let reports = looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
     let certificates: Option<Vec<_>> =
@@ -167,7 +172,7 @@ fn encryption(looks: &[Look]) -> Option<String> {
     ))
 }
 
-/// What a person should know though nothing is wrong, each once.
+/// Returns the informational notes of all nodes, without duplicates.
 fn notes(looks: &[Look]) -> BTreeSet<String> {
     let reports = looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
     let words = |note: &Note| {
@@ -177,7 +182,7 @@ fn notes(looks: &[Look]) -> BTreeSet<String> {
     reports.flat_map(|report| &report.notes).map(words).collect()
 }
 
-/// How a node is in a word, and why.
+/// Returns a short health status for a node, and the reason for it.
 pub(super) fn words(look: &Look) -> (&'static str, String) {
     match &look.health {
         Err(_) if look.varz.is_ok() => {
@@ -189,7 +194,7 @@ pub(super) fn words(look: &Look) -> (&'static str, String) {
     }
 }
 
-/// The word for a status.
+/// Returns the display name of a health status.
 pub(super) fn word(status: Verdict) -> &'static str {
     match status {
         Verdict::Pass => "pass",
@@ -205,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forest_is_asked_where_its_entries_say() {
+    fn probe_targets_come_from_registry_entries_and_invalid_entries_are_orphans() {
         let text = r#"{"nodes":{"grove":[
             {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
         let registry = Registry::parse(text.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! `morpheus teardown`
+//! `morpheus teardown`: destroys a forest and removes it from the registry.
 
 use clap::Args;
 use forest_core::id::ForestId;
@@ -81,12 +81,12 @@ impl OnForest for Teardown {
     }
 }
 
-/// Whoever has no home has no keys there.
+/// Deletes the forest's client keys from this machine. Without a home directory there are none to delete.
 fn forget_keys(forest: &ForestId, env: &Environment) -> Result<(), Failure> {
     Keyring::of(forest, env).map_or(Ok(()), |ring| ring.forget_all())
 }
 
-/// All that went wrong with its nodes, in one.
+/// Combines the failures of all nodes into one error.
 fn problem(name: &str, fates: &[Fate]) -> Option<Failure> {
     let failures: Vec<&Failure> = fates.iter().filter_map(|(_, _, end)| end.as_ref().err()).collect();
     let all: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();

@@ -1,4 +1,4 @@
-//! `morpheus upgrade`
+//! `morpheus upgrade`: performs a rolling upgrade of a forest's agent or engine binaries.
 
 use std::path::PathBuf;
 
@@ -65,7 +65,7 @@ impl OnForest for Upgrade {
         let restart = Restart { limit: self.timeout.or(P::RESTART), downgrade: self.downgrade };
         let mut progress = cx.ui.progress().leaving(cx.ui.upgrade_leaves());
         let fates = forest.upgrade(&newer, restart, &mut progress).await?;
-        // What has come of the servers and their streams, where all nodes came back.
+        // Compare server versions and stream contents only if every node came back.
         let after = match before {
             Some(before) if fates.iter().all(|(_, _, end)| end.is_ok()) => {
                 before.compare(provider.http(), &targets).await
@@ -77,7 +77,7 @@ impl OnForest for Upgrade {
 }
 
 impl Upgrade {
-    /// What is said of it.
+    /// Builds the output of the command.
     fn done<P: Provider>(&self, forest: &Forest<'_, P>, fates: &[Fate], after: &After) -> Done {
         let left = counted(forest.plan.members.len().saturating_sub(fates.len()), "node");
         let problem = fates.iter().find_map(|(node, _, end)| {

@@ -1,5 +1,7 @@
-//! `morpheus user`: who may connect to a forest from outside. Each has an nkey: its public half stands among the forest's
-//! secrets, which all agents follow; its seed stays on this machine.
+//! `morpheus user`: manages the users that external clients connect as.
+//!
+//! Each user has an nkey. The public key is stored in the forest's secrets, which all agents watch. The seed stays on
+//! the operator's machine.
 
 mod permissions;
 
@@ -30,13 +32,13 @@ use crate::ui::Done;
 use crate::ui::progress::Progress;
 use crate::ui::table::table;
 
-/// So long nodes may take to let somebody in, or out; it takes a second or two.
+/// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
 const FOLLOWING: Duration = Duration::from_secs(60);
-/// So long a server may take to take a connection.
+/// Timeout for a TCP connection to a server.
 const DIALING: Duration = Duration::from_secs(3);
-/// So long an agent may be silent before it counts as away.
+/// Time after which an agent that does not respond is reported as unreachable.
 const SILENCE: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// Interval between health probes.
 const LOOK: Duration = Duration::from_millis(200);
 
 /// `user`
@@ -90,7 +92,7 @@ pub struct Add {
     permissions: PermissionFlags,
 }
 
-/// From where somebody may come; `None`: from everywhere.
+/// A network that clients may connect from. `None` means any address.
 type Source = Option<IpNet>;
 
 fn network(text: &str) -> Result<Source, String> {
@@ -102,7 +104,7 @@ fn network(text: &str) -> Result<Source, String> {
 }
 
 impl User {
-    /// Whose users.
+    /// Returns the name of the forest that the subcommand applies to.
     pub fn forest(&self) -> &str {
         match self {
             Self::Add(Add { forest, .. })
@@ -206,7 +208,7 @@ impl Add {
         fit(forest, &secrets).await?;
         let known = find_user(id, &secrets, name)?;
         let key = match (ring.key(name)?, &known) {
-            // Whoever was put out comes back by a new one alone: the old may have been stolen.
+            // A removed user always gets a new key, because the old one may have been stolen.
             (_, None) => ring.make(name)?,
             (Some(key), Some(known)) if key == known.key => key,
             (_, Some(known)) => return Err(seed_is_elsewhere(id, known)),
@@ -264,7 +266,7 @@ impl Add {
     }
 }
 
-/// Does any of these servers take a connection of this machine?
+/// Returns whether any of the comma-separated servers accepts a TCP connection from this machine.
 async fn reaches_any(urls: &str) -> bool {
     let dials = urls.split(',').map(|url| async move {
         let at = url.trim_start_matches("tls://").to_owned();
@@ -284,7 +286,7 @@ fn seed_is_elsewhere(forest: &ForestId, user: &Known) -> Failure {
     Failure::new(Reason::NameTaken, message)
 }
 
-/// Can all nodes take clients from outside?
+/// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
 async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(), Failure> {
     let id = &forest.plan.id;
     let refuse =
@@ -315,8 +317,10 @@ fn missing_ca(id: &ForestId, secrets: &Secrets) -> Option<String> {
     }
 }
 
-/// Waits until every node lets in those who may come, and nobody else. A node that does not answer follows when it comes
-/// back. That is reported as a failure if no node answers, or if the user `revoked` may have lost access or permissions.
+/// Waits until every node has applied the current list of users, and returns the failure if one has not.
+///
+/// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
+/// if the user `revoked` may have lost access or permissions.
 async fn followed<P: Provider>(
     forest: &Forest<'_, P>,
     secrets: &Secrets,

@@ -1,4 +1,4 @@
-//! `morpheus use`: the forest that is meant where a command names none.
+//! `morpheus use`: selects the default forest for commands that do not name one.
 
 use clap::Args;
 use forest_core::reason::Reason;
@@ -17,12 +17,12 @@ pub struct Use {
     pub forest: Option<String>,
 }
 
-/// Goes before the one that `use` has kept: for a shell, or a directory with an environment of its own.
+/// The environment variable that overrides the saved default, for example in one shell or project directory.
 const VARIABLE: &str = "MORPHEUS_FOREST";
-/// Below the directory of the state.
+/// The file that stores the default forest, relative to the XDG state directory.
 const FILE: &str = "morpheus/forest";
 
-/// The forest that is meant where none is named.
+/// Returns the default forest from the environment or the saved file.
 fn usual(env: &Environment) -> Option<String> {
     if let Some(forest) = env.get(VARIABLE) {
         return Some(forest.to_owned());
@@ -31,7 +31,7 @@ fn usual(env: &Environment) -> Option<String> {
     Some(kept.trim().to_owned()).filter(|forest| !forest.is_empty())
 }
 
-/// The forest that a command is about which names none: the usual one, else the only one that there can be.
+/// Returns the forest for a command that names none: the selected default, or else the only forest that can exist.
 pub(crate) fn meant(env: &Environment) -> Option<String> {
     usual(env).or_else(|| provider::only_one(env))
 }
@@ -45,7 +45,7 @@ pub(super) fn run(args: &Use, cx: &Context<'_>) -> Result<Done, Failure> {
     let (known, problem) = provider::list(cx)?;
     let known: Vec<String> = known.into_iter().map(|known| known.forest_id).collect();
     if !known.contains(forest) {
-        // It may be one of those that could not be asked for.
+        // If a registry could not be read, the forest may be in it, so report that error instead.
         return Err(problem.unwrap_or_else(|| Failure::unknown(Reason::ForestUnknown, forest, &known)));
     }
     let dir = cx.env.xdg("XDG_STATE_HOME", ".local/state").ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! `morpheus watch`: a forest as it lives, at a terminal; elsewhere each change as a line.
+//! `morpheus watch`: a live dashboard of a forest. Without a terminal it prints one line per change.
 
 mod board;
 mod errands;
@@ -32,21 +32,21 @@ pub struct Watch {
     pub forest: String,
 }
 
-/// The nodes of a forest: where they are asked, and those that cannot be.
+/// The nodes of a forest: the probe targets, and the nodes without a known address.
 #[derive(Debug, Default, Clone, PartialEq)]
 struct Nodes {
     targets: Vec<Target>,
     absent: Vec<Absent>,
 }
 
-/// Whose nodes are watched. What is asked for here may take as long as a server that is away.
+/// The source of a watched forest's nodes and logs. A call can block for a long time if a server is unreachable.
 trait Ground {
     fn http(&self) -> &Http;
 
-    /// Where they are now; `None`: the forest is gone, or nobody can tell.
+    /// Returns the current nodes, or `None` if the forest no longer exists or the registry cannot be read.
     async fn nodes(&self) -> Option<Nodes>;
 
-    /// Hands on what a node writes, for as long as somebody takes it.
+    /// Sends the log lines of a node to `to` until the receiver is dropped.
     async fn write(&self, node: NodeId, to: mpsc::UnboundedSender<Found>) -> Result<(), Failure>;
 }
 
@@ -84,7 +84,7 @@ impl<P: Provider> Ground for Planted<'_, P> {
     }
 }
 
-/// Machines that have registered themselves.
+/// A forest of self-registered nodes, which morpheus did not plant.
 struct Strangers {
     http: Http,
     nodes: Nodes,

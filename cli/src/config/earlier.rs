@@ -1,13 +1,13 @@
-//! config.yaml as an earlier tool of the same name wrote it: what it shares with ours is read, under our names; the rest
-//! is left aside, and named once.
+//! Reads a `config.yaml` written for the legacy tool of the same name. Settings that both tools have are mapped to the
+//! current keys. The remaining legacy sections are ignored, and reported once.
 
 use forest_core::yaml::raw::{self, Key, Kind, Node};
 use forest_core::yaml::{Place, Problem};
 
-/// Top-level mappings that only the earlier tool has a use for.
+/// Top-level sections that only the legacy tool uses.
 const ITS_OWN: [&str; 6] = ["infrastructure", "integration", "provisioning", "guard", "dns", "storage"];
 
-/// What is called otherwise there, in the order in which it counts.
+/// (legacy key, current key) pairs, in order of precedence.
 const MOVED: [(&str, &str); 14] = [
     ("infrastructure.provider", "machine.provider"),
     ("infrastructure.ssh.key_name", "machine.ssh.key_name"),
@@ -25,15 +25,15 @@ const MOVED: [(&str, &str); 14] = [
     ("storage.local.path", "registry.path"),
 ];
 
-/// Reads the text, whoever wrote it.
+/// Parses a configuration in the current or the legacy format.
 ///
 /// # Errors
-/// [`Problem`] as [`raw::read`].
+/// Returns a [`Problem`] in the same cases as [`raw::read`].
 pub fn read(text: &str) -> Result<Node, Problem> {
     raw::read(text).map(|node| adapted(node).0)
 }
 
-/// The sections of the text that nothing is done with; empty where all of it is ours.
+/// Returns the names of the legacy sections that contain ignored values.
 pub fn left_aside(text: &str) -> Vec<String> {
     raw::read(text).map(|node| adapted(node).1).unwrap_or_default()
 }
@@ -55,7 +55,7 @@ fn adapted(mut root: Node) -> (Node, Vec<String>) {
     (root, left.into_iter().filter(|(_, node)| holds(node)).map(|(key, _)| key.name).collect())
 }
 
-/// Its templates have `key: ""` for what is not chosen, and `none` for what is not wanted.
+/// Removes placeholders. The legacy templates use `key: ""` for unset values and `none` for disabled providers.
 fn without_empty(node: &mut Node) {
     if let Kind::Map(entries) = &mut node.kind {
         entries.iter_mut().for_each(|(_, value)| without_empty(value));
@@ -67,7 +67,7 @@ fn without_empty(node: &mut Node) {
     }
 }
 
-/// Does it hold a value anywhere?
+/// Returns whether the node contains a value at any depth.
 fn holds(node: &Node) -> bool {
     match &node.kind {
         Kind::Map(entries) => entries.iter().any(|(_, value)| holds(value)),
@@ -77,7 +77,7 @@ fn holds(node: &Node) -> bool {
     }
 }
 
-/// Of several locations the first is the one that counts.
+/// Reduces a list to its first item, because only the first of several legacy locations is used.
 fn first(value: Node) -> Node {
     match value.kind {
         Kind::List(items) if !items.is_empty() => {
@@ -98,7 +98,7 @@ fn take(node: &mut Node, path: &str) -> Option<Node> {
     }
 }
 
-/// Puts the value there unless one stands there already.
+/// Inserts the value at the dotted `path` unless a value is already there.
 fn put_new(node: &mut Node, path: &str, value: Node) {
     let at = value.at;
     if matches!(node.kind, Kind::Empty) {
@@ -119,7 +119,8 @@ fn put_new(node: &mut Node, path: &str, value: Node) {
     }
 }
 
-/// A Storage Box without a URL: the earlier tool has the registry always at the same place of it.
+/// Fills in `registry.url` for a Storage Box that has none. The legacy tool always stores the registry at the same
+/// path.
 fn name_the_file(root: &mut Node) {
     let text = |root: &Node, path: &str| -> Option<(Place, String)> {
         let mut node = root;
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn both_shapes_are_read_for_what_they_share_with_ours() {
+    fn both_legacy_formats_are_mapped_to_current_keys() {
         let names = [
             "machine.provider",
             "machine.hetzner.server_type",
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_goes_before_what_is_moved_and_a_typo_stays_one() {
+    fn current_keys_override_legacy_keys_and_misspelled_keys_are_preserved() {
         let both = format!("{LATER}infrastructure: {{ provider: local }}\n");
         assert_eq!(told(&both, &["machine.provider"]), ["hetzner"]);
         assert_eq!(left_aside(super::super::TEMPLATE), [""; 0]);

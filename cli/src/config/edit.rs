@@ -1,11 +1,11 @@
-//! Setting one value in the text of a configuration and leaving everything else as it stands, comments too.
+//! Sets one value in the text of a configuration file and preserves everything else, including comments.
 //!
-//! The text is edited by line; whether that came out right is then read back from the result, so a file written
-//! in a way this module does not understand is refused and never spoilt.
+//! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
+//! module does not understand is therefore rejected rather than corrupted.
 
 use forest_core::yaml::raw::{self, Kind, Node};
 
-/// The text with `value` at the dotted `name`; `None` where the file is written in a way that cannot be edited.
+/// Returns the text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
     let root = raw::read(text).ok();
     let edited = match root.as_ref().and_then(|root| place(root, name)) {
@@ -23,7 +23,7 @@ fn at<'a>(root: &'a Node, name: &str) -> Option<&'a Node> {
     })
 }
 
-/// Where the value of `name` begins: line and column, counted from 0.
+/// Returns the zero-based line and column at which the value of `name` starts.
 fn place(root: &Node, name: &str) -> Option<(usize, usize)> {
     let node = at(root, name)?;
     matches!(node.kind, Kind::Text(_)).then_some(())?;
@@ -35,7 +35,7 @@ fn is(node: &Node, value: &str) -> bool {
     matches!(&node.kind, Kind::Text(text) if text == value)
 }
 
-/// A double-quoted scalar, which YAML shares with JSON.
+/// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
 fn quoted(value: &str) -> String {
     serde_json::Value::from(value).to_string()
 }
@@ -49,7 +49,7 @@ fn replace(text: &str, line: usize, column: usize, value: &str) -> Option<String
     Some(lines.join("\n") + "\n")
 }
 
-/// How long the scalar at the beginning of `text` is, in bytes.
+/// Returns the length in bytes of the scalar at the start of `text`.
 fn scalar_len(text: &str) -> usize {
     let mut chars = text.char_indices();
     match chars.next() {
@@ -72,7 +72,7 @@ fn scalar_len(text: &str) -> usize {
     }
 }
 
-/// Adds the value below the nearest mapping that is there, which has to be written as a block.
+/// Adds the value under the deepest existing parent mapping, which must be in block style.
 fn insert(text: &str, root: Option<&Node>, name: &str, value: &str) -> Option<String> {
     let parts: Vec<&str> = name.split('.').collect();
     let depth = (1..parts.len())
@@ -103,7 +103,7 @@ fn is_block(root: &Node, path: &[&str]) -> bool {
         .is_some_and(|node| matches!(&node.kind, Kind::Map(entries) if !entries.is_empty()))
 }
 
-/// The line before which a new child goes, and its indentation.
+/// Returns the line and indentation of a mapping's first key. New keys are inserted before it.
 fn first_child(root: &Node, path: &[&str]) -> Option<(usize, usize)> {
     let Kind::Map(entries) = &at(root, &path.join("."))?.kind else {
         return None;

@@ -1,11 +1,12 @@
-//! `${NAME}` in a value: the variable of the environment. Its content is never shown. Only variables that are meant for
-//! morpheus may stand there: a configuration that came from elsewhere sends no other secret of this person away.
+//! Expands `${NAME}` in configuration values from the environment, without ever displaying the result. Only variables
+//! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
+//! other secrets.
 
 use forest_core::yaml::{Field, Problem};
 
 use crate::environment::{Environment, is_own};
 
-/// The field's text with every `${NAME}` in it replaced.
+/// Returns the field's text with every `${NAME}` expanded.
 pub(super) fn text(field: &Field<'_>, env: &Environment) -> Result<String, Problem> {
     expand(field.text()?, env).map_err(|(what, remedy)| field.problem(what, remedy))
 }
@@ -35,7 +36,7 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
     Ok(out)
 }
 
-/// The first variable of a value that may not stand there: what is wrong, and what to do.
+/// Returns the problem and the remedy for the first disallowed variable in a value, if there is one.
 pub fn stranger(text: &str) -> Option<(String, String)> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
     names.filter(|name| is_name(name)).find(|name| !is_own(name)).map(strange)
@@ -55,7 +56,7 @@ fn is_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Is the whole value one variable? Its name is no secret.
+/// Returns whether the whole value is a single variable reference. A variable's name is safe to display.
 pub(super) fn is_reference(text: &str) -> bool {
     text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_name)
 }
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_replaced_where_they_stand() {
+    fn allowed_variables_are_expanded_once_and_others_are_rejected() {
         let env = Environment::from([
             ("MORPHEUS_A", "1"),
             ("HCLOUD_TOKEN", "${MORPHEUS_A}"),
@@ -87,7 +88,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_without_variables_stays(text in "[^$]{0,40}") {
+        fn text_without_variables_is_unchanged(text in "[^$]{0,40}") {
             prop_assert_eq!(expand(&text, &Environment::default()), Ok(text));
         }
     }

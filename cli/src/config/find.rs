@@ -1,5 +1,6 @@
-//! Which configuration file: the first that exists, in a fixed order; one that is named has to exist. Never the one that
-//! happens to lie where somebody stands: it says where passwords and tokens are sent.
+//! Locates the configuration file. An explicitly named file must exist. Otherwise the first existing file in a fixed
+//! search order is used. The working directory is never searched, because the configuration determines where passwords
+//! and tokens are sent.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,22 +13,22 @@ use rustix::process::geteuid;
 use crate::environment::Environment;
 use crate::failure::Failure;
 
-/// The one of the whole machine.
+/// Path of the system-wide configuration file.
 const SYSTEM: &str = "/etc/morpheus/config.yaml";
 const NAME: &str = "config.yaml";
 
-/// Where the configuration is.
+/// Result of the search for the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// The file in use; `None`: there is none.
+    /// The file to use, or `None` if none was found.
     pub path: Option<PathBuf>,
-    /// Where it was looked for.
+    /// The paths that were searched.
     pub searched: Vec<PathBuf>,
-    /// Where a new one belongs.
+    /// The path at which a new file should be created.
     pub fresh: PathBuf,
 }
 
-/// Looks for the configuration: `named` by --config, else by $MORPHEUS_CONFIG, else in the usual places.
+/// Locates the configuration file: `named` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
 pub fn find(named: Option<&Path>, env: &Environment) -> Found {
     let named = named.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
     if let Some(path) = named {
@@ -45,14 +46,14 @@ pub fn find(named: Option<&Path>, env: &Environment) -> Found {
 }
 
 impl Found {
-    /// The file in use.
+    /// Returns the path of the file to use.
     ///
     /// # Errors
-    /// [`Failure`] that says where it was looked for.
+    /// Returns a [`Failure`] that lists the searched paths if no file was found.
     pub fn file(self) -> Result<PathBuf, Failure> {
         let searched: Vec<String> = self.searched.iter().map(|path| path.display().to_string()).collect();
         self.path.ok_or_else(|| {
-            // Versions before read it unasked.
+            // Older versions read this file implicitly.
             let here = match Path::new(NAME).exists() {
                 true => "; the config.yaml of this directory is read only if it is named: --config config.yaml",
                 false => "",
@@ -66,15 +67,15 @@ impl Found {
     }
 }
 
-/// The text of the file at `path`, which nobody but the caller or root can have written.
+/// Reads the file at `path`, which only the current user or root may be able to write.
 ///
 /// # Errors
-/// [`ConfigError`] where it cannot be read, or somebody else may have written it.
+/// Returns a [`ConfigError`] if the file cannot be read or another user could have written it.
 pub fn load(path: &Path) -> Result<String, ConfigError> {
     yaml::load_if(path, |meta: &Metadata| objection(meta.uid(), meta.mode(), geteuid().as_raw()))
 }
 
-/// What is wrong with a file of this owner and mode for the user `me`.
+/// Checks that the user `me` can trust a file with this owner and mode. An error holds the problem and the remedy.
 fn objection(owner: u32, mode: u32, me: u32) -> Result<(), (String, &'static str)> {
     if owner != me && owner != 0 {
         let what =
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_is_the_callers_or_roots_and_nobody_else_writes_it() {
+    fn config_must_be_owned_by_the_user_or_root_and_not_writable_by_others() {
         for (owner, mode, me) in [(1000, 0o100_600, 1000), (0, 0o100_644, 1000), (0, 0o100_600, 0)] {
             assert_eq!(objection(owner, mode, me), Ok(()), "{owner} {mode:o} {me}");
         }

@@ -1,5 +1,5 @@
-//! `machine` of the configuration, for forests in the cloud: expanded and checked when such a forest is worked on,
-//! and not before.
+//! The `machine` section of the configuration. It is expanded and validated only when a command works on a cloud
+//! forest.
 
 use std::path::{Path, PathBuf};
 
@@ -9,19 +9,19 @@ use forest_core::yaml::{ConfigError, Problem, Table};
 use super::{VOCABULARY, earlier, expand, load};
 use crate::environment::Environment;
 
-/// Which machines, and who may log in.
+/// Settings for new cloud servers and for SSH access to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// The type; `None`: the cheapest that will do.
+    /// Server type. `None` selects the cheapest adequate type.
     pub server_type: Option<String>,
-    /// Types for want of it, in their order.
+    /// Server types to try, in order, if the preferred type is unavailable.
     pub fallback: Vec<String>,
-    /// The name of the image.
+    /// Name of the OS image.
     pub image: String,
     pub location: String,
-    /// Do servers get an IPv4 as well?
+    /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
-    /// What the key is called in the project.
+    /// Name of the SSH key in the Hetzner project.
     pub key_name: Option<String>,
     pub key_path: Option<PathBuf>,
 }
@@ -40,12 +40,12 @@ impl Default for Machine {
     }
 }
 
-/// `machine` of the file at `path`.
+/// Reads the `machine` section of the file at `path`.
 pub fn machine(path: &Path, env: &Environment) -> Result<Machine, ConfigError> {
     with_root(path, |root| settings(&root.section("machine")?, env))
 }
 
-/// The API token of the file at `path`; `None`: none is written there, or HCLOUD_TOKEN goes before it.
+/// Reads the API token from the file at `path`. Returns `None` if the file has none or `HCLOUD_TOKEN` overrides it.
 pub fn token(path: &Path, env: &Environment) -> Result<Option<Secret>, ConfigError> {
     with_root(path, |root| configured_token(root, env))
 }
@@ -78,7 +78,7 @@ fn settings(machine: &Table<'_>, env: &Environment) -> Result<Machine, Problem> 
     })
 }
 
-/// HCLOUD_TOKEN goes before it, and then the file's may be a variable that is not set.
+/// Reads the configured token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset variable.
 fn configured_token(root: &Table<'_>, env: &Environment) -> Result<Option<Secret>, Problem> {
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_are_read_and_variables_expanded() {
+    fn machine_settings_and_token_are_read_with_variables_expanded() {
         let (machine, token) =
             read(&Environment::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")])).unwrap();
         assert_eq!((machine.server_type.as_deref(), machine.location.as_str()), (Some("cx23"), "hel1"));

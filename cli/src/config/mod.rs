@@ -1,7 +1,7 @@
-//! config.yaml: found, read, checked whole; secrets in it are never shown.
+//! Locates, parses and validates `config.yaml`. Secrets in it are never displayed.
 //!
-//! `${NAME}` stands for a variable of the environment that is meant for morpheus, and is expanded where a value is used,
-//! so that a missing variable is no fault of a command that does not need it.
+//! `${NAME}` refers to an environment variable intended for morpheus. It is expanded only when the value is used, so an
+//! unset variable does not fail a command that does not need it.
 
 pub mod earlier;
 pub mod edit;
@@ -29,55 +29,55 @@ pub use vocabulary::{VOCABULARY, is_secret};
 
 use crate::environment::Environment;
 
-/// What `morpheus init` writes.
+/// The configuration template that `morpheus init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
-/// What is configured, as far as this version uses it; all else is checked for its form.
+/// The general settings. The other sections are only checked for their structure here.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Config {
-    /// Where machines come from; `None`: nothing is configured.
+    /// The provider of machines, or `None` if none is configured.
     pub provider: Option<Provider>,
-    /// Those that somebody has already, as ssh is told.
+    /// Existing machines, as SSH destinations.
     pub machines: Vec<String>,
-    /// The engine of nodes.
+    /// The engine that nodes run.
     pub engine: Engine,
 }
 
-/// `machine.provider`
+/// The value of `machine.provider`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provider {
-    /// Machines of Hetzner Cloud.
+    /// Hetzner Cloud servers.
     Hetzner,
-    /// This machine.
+    /// The local machine.
     Local,
-    /// Machines that somebody has already.
+    /// Existing machines, reached over SSH.
     Ssh,
 }
 
-/// `engine`
+/// The `engine` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Engine {
-    /// `nats-server` or `nimsforest`, if it is said.
+    /// `nats-server` or `nimsforest`, if specified.
     pub kind: Option<EngineKind>,
-    /// Its executable.
+    /// Absolute path of the engine binary.
     pub binary: Option<PathBuf>,
-    /// Where to get it.
+    /// Download URL and checksum of the engine binary.
     pub download: Option<Download>,
 }
 
 impl Config {
-    /// Reads and checks the file at `path`.
+    /// Reads and validates the file at `path`.
     ///
     /// # Errors
-    /// [`ConfigError`], with line and column.
+    /// Returns a [`ConfigError`] if the file is unreadable or invalid. A validation error includes the line and column.
     pub fn load(path: &Path, env: &Environment) -> Result<Self, ConfigError> {
         Self::parse(&load(path)?, path, env)
     }
 
-    /// Checks `text`; `path` is for messages.
+    /// Parses and validates `text`. `path` is used only in error messages.
     ///
     /// # Errors
-    /// [`ConfigError`], with line and column.
+    /// Returns a [`ConfigError`] with the line and column of the problem.
     pub fn parse(text: &str, path: &Path, env: &Environment) -> Result<Self, ConfigError> {
         earlier::read(text)
             .and_then(|node| settings(&node, env))
@@ -104,7 +104,7 @@ fn settings(node: &Node, env: &Environment) -> Result<Config, Problem> {
     Ok(Config { provider, machines, engine })
 }
 
-/// `machine` but for its provider.
+/// Checks the structure of the `machine` section, except for `provider`.
 fn form(machine: &Table<'_>) -> Result<(), Problem> {
     let hetzner = machine.section("hetzner")?;
     texts(&hetzner, &["server_type", "image", "location"])?;
@@ -166,7 +166,7 @@ fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
     Ok(Engine { kind, binary, download })
 }
 
-/// The URL is never shown: it may bear a token.
+/// Validates the download settings. Errors never include the URL because it may contain a token.
 fn download(table: &Table<'_>, url: &str, sha256: &str) -> Result<Download, Problem> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"));
     let Some(url) = parsed else {

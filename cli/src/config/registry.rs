@@ -1,4 +1,5 @@
-//! `registry`: where the forests are recorded. Read, and its variables expanded, only by commands that need it.
+//! The `registry` section, which specifies where forests are recorded. Only commands that need the registry read it and
+//! expand its variables.
 
 use std::path::{Path, PathBuf};
 
@@ -9,19 +10,20 @@ use super::{VOCABULARY, earlier, expand, one_of};
 use crate::environment::Environment;
 use crate::webdav::{Login, Place};
 
-/// What `registry.type` may be.
+/// Valid values of `registry.type`.
 pub(super) const TYPES: [&str; 2] = ["storagebox", "local"];
 
-/// Where the registry lies.
+/// Location of the registry.
 #[derive(Debug)]
 pub enum RegistryAt {
-    /// On a WebDAV server, of which a StorageBox is one.
+    /// On a WebDAV server, such as a Storage Box.
     Storagebox(Place, Login),
-    /// In a directory of this machine, or mounted there; the file's path.
+    /// In a local or mounted directory. Holds the path of the registry file.
     Directory(PathBuf),
 }
 
-/// The `registry` of the file at `path`; `None`: none is configured but that of the local forests.
+/// Reads the `registry` section of the file at `path`. Returns `None` if only the default registry for local forests
+/// applies.
 pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryAt>, ConfigError> {
     let text = super::load(path)?;
     parse(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
@@ -41,25 +43,25 @@ pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryAt>,
     }
 }
 
-/// The password in `text`, where one stands there; also without all else.
+/// Returns the registry password in `text`, if there is one, even if the rest of the section is incomplete.
 pub fn password(text: &str, env: &Environment) -> Option<Secret> {
     let node = earlier::read(text).ok()?;
     let table = Table::root(&node, &VOCABULARY).ok()?.section("registry").ok()?;
     table.get("password").and_then(|field| expand::text(&field, env).ok()).map(Secret::from)
 }
 
-/// The share as the nodes mount it: the other door to the registry's directory.
+/// SMB access to the registry's directory, which nodes use to mount the share.
 #[derive(Debug, Clone)]
 pub struct Share {
-    /// `//host/share/directory`
+    /// Mount source in the form `//host/share/directory`.
     pub source: String,
     /// The SMB user.
     pub username: String,
     pub password: Secret,
 }
 
-/// Where both doors of a StorageBox lead: the registry's place, who opens it, and the share of the nodes. `None`:
-/// the registry is on no StorageBox.
+/// Returns the access details of the Storage Box: the registry's WebDAV location, its credentials, and the SMB share
+/// for the nodes. Returns `None` if the registry is not on a Storage Box.
 pub fn storage(path: &Path, env: &Environment) -> Result<Option<(Place, Login, Share)>, ConfigError> {
     let text = super::load(path)?;
     both_doors(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
@@ -81,7 +83,8 @@ pub(super) fn both_doors(text: &str, env: &Environment) -> Result<Option<(Place,
     Ok(Some((place, login, share)))
 }
 
-/// The main account's share is called `backup`, a sub-account's like its user; what follows is the URL's directory.
+/// Builds the SMB mount source. The main account's share is named `backup`, and a subaccount's share is named after its
+/// user. `folders` is the directory part of the WebDAV URL.
 pub fn source(host: &str, username: &str, folders: &[String]) -> String {
     let share = if username.contains("-sub") { username } else { "backup" };
     let below: String = folders.iter().map(|folder| format!("/{folder}")).collect();

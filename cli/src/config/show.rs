@@ -1,14 +1,14 @@
-//! The values of a configuration by name, for people: as written, secrets masked.
+//! Looks up configuration values for display. Values appear as written, with secrets masked.
 
 use forest_core::yaml::raw::{Kind, Node};
 
 use super::expand::is_reference;
 use super::{VOCABULARY, is_secret};
 
-/// What stands in place of a secret.
+/// Placeholder displayed instead of a secret.
 const MASK: &str = "********";
 
-/// A value as it may be shown.
+/// A configuration value that is safe to display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shown {
     pub name: String,
@@ -16,12 +16,12 @@ pub struct Shown {
     pub text: String,
 }
 
-/// All values that the file has, in the vocabulary's order.
+/// Returns all values in the file, in the order in which the known keys are declared.
 pub fn values(root: &Node) -> Vec<Shown> {
     VOCABULARY.names().filter_map(|name| value(root, &name)).collect()
 }
 
-/// The value of `name`, if the file has it.
+/// Returns the value of the dotted key `name`, if the file has it.
 pub fn value(root: &Node, name: &str) -> Option<Shown> {
     let mut node = root;
     for part in name.split('.') {

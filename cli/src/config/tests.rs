@@ -22,7 +22,7 @@ fn the_template_is_valid() {
 }
 
 #[test]
-fn what_is_used_is_expanded_and_what_is_not_may_be_unset() {
+fn used_variables_are_expanded_and_unused_ones_may_be_unset() {
     let text = "engine: { kind: nats-server, binary: \"${MORPHEUS_BIN}\" }\nsecrets: { hetzner_api_token: \"${NONE}\" }";
     let engine = parse(text).unwrap().engine;
     assert_eq!(engine.kind, Some(EngineKind::NatsServer));
@@ -30,7 +30,7 @@ fn what_is_used_is_expanded_and_what_is_not_may_be_unset() {
 }
 
 #[test]
-fn refusals_name_key_line_and_column_and_no_secret() {
+fn errors_name_key_line_and_column_but_no_secret() {
     let password = "registry:\n  password: hunter2\n";
     for (lines, part) in [
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
@@ -55,7 +55,7 @@ fn refusals_name_key_line_and_column_and_no_secret() {
 }
 
 #[test]
-fn the_registry_is_read_when_it_is_needed() {
+fn registry_section_is_validated_only_when_used() {
     let at = |lines: &str| {
         registry::parse(&format!("registry:\n{lines}"), &Environment::from([("MORPHEUS_PW", "hunter2")]))
     };
@@ -76,7 +76,7 @@ fn the_registry_is_read_when_it_is_needed() {
     ] {
         let problem = format!("{:?}", at(&lines).unwrap_err());
         assert!(problem.contains(part) && !problem.contains("hunter2"), "{problem}");
-        // Commands that do not need it are not held up by what only its use can show.
+        // These errors must not block commands that do not use the registry.
         assert!(parse(&format!("registry:\n{lines}")).is_ok());
     }
 }
@@ -97,7 +97,7 @@ fn values_are_shown_and_secrets_are_masked() {
 }
 
 #[test]
-fn a_value_is_set_and_the_rest_stands() {
+fn setting_a_value_preserves_the_rest_of_the_file() {
     let text =
         "# mine\nmachine:\n  provider: hetzner # for now\n  hetzner: { image: debian-12, location: fsn1 }\n";
     let set = |name, value| edit::set(text, name, value).unwrap();
@@ -117,7 +117,7 @@ fn a_file_that_cannot_be_edited_is_refused() {
 
 proptest! {
     #[test]
-    fn whatever_is_set_is_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
+    fn any_value_that_is_set_can_be_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
         let name = VOCABULARY.names().nth(name % VOCABULARY.names().count()).unwrap();
         if let Some(text) = edit::set(TEMPLATE, &name, &value) {
             let root = raw::read(&text).unwrap();
@@ -128,14 +128,14 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in "\\PC{0,200}") {
+    fn parsing_and_editing_never_panic(text in "\\PC{0,200}") {
         let _ = parse(&text);
         let _ = edit::set(&text, "machine.provider", "local");
     }
 }
 
 #[test]
-fn both_doors_of_a_storage_box_open_the_same_directory() {
+fn smb_source_names_the_same_directory_as_the_webdav_url() {
     let source = |registry: &str| {
         let text = format!("registry: {{ type: storagebox, password: x, {registry} }}");
         let both = registry::both_doors(&text, &Environment::default()).unwrap().unwrap();

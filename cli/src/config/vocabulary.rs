@@ -1,8 +1,8 @@
-//! The whole vocabulary of config.yaml, once.
+//! The single definition of the keys of `config.yaml`.
 
 use forest_core::yaml::Vocabulary;
 
-/// Every key there is.
+/// All valid keys, by section.
 pub const VOCABULARY: Vocabulary = Vocabulary {
     tables: &[
         ("", &["machine", "machines", "registry", "engine", "secrets"]),
@@ -22,7 +22,7 @@ fn instead(_key: &str) -> Option<&'static str> {
     None
 }
 
-/// Is the value of this name never shown?
+/// Returns whether the value of this key is a secret that must never be displayed.
 #[must_use]
 pub fn is_secret(name: &str) -> bool {
     name == "registry.password" || name.starts_with("secrets.")

@@ -1,5 +1,5 @@
-//! The commands of a node's agent, run for a person who sits at morpheus, here or over ssh: what it says while it works
-//! is progress, what it says in the end is JSON.
+//! Runs `forest-agent` commands for a node, locally or over ssh. Their stderr is shown as progress, and their stdout is
+//! the JSON result.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -15,16 +15,16 @@ use crate::failure::Failure;
 use crate::plain;
 use crate::ui::progress::Progress;
 
-/// So long a program may take to say what it is.
+/// Maximum time for `forest-agent --version`.
 const ANSWER: Duration = Duration::from_secs(5);
 /// Maximum time for `forest-agent check-state`.
 const CHECK_STATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// With this ssh says that it came to nobody.
+/// The exit code with which ssh reports that it could not connect.
 const NOT_REACHED: i32 = 255;
-/// No agent says more, in bytes; a node that was stolen may never end.
+/// Maximum number of bytes read from each output stream, because a compromised node could send output without end.
 const MOST: u64 = 16 << 20;
 
-/// Is the program at `path` a forest-agent for this machine?
+/// Returns whether the binary at `path` is a forest-agent that runs on this machine.
 pub async fn is_agent(path: &Path) -> bool {
     let mut command = Command::new(path);
     command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
@@ -55,11 +55,13 @@ pub async fn check_state(path: &Path, node: &str, state_dir: &Path) -> Result<()
     Err(Failure::new(Reason::StateFormat, message))
 }
 
-/// Runs a command of an agent, whose `arguments` these are; its JSON. `input` is told on its standard input. Progress is shown
-/// for `node`.
+/// Runs an agent command and returns its JSON result.
+///
+/// `arguments` is used only in error messages. `input` is written to the command's standard input. Progress is shown
+/// under the name `node`.
 ///
 /// # Errors
-/// [`Failure`] with the agent's own reason and words, or where it cannot be run.
+/// Returns a [`Failure`] with the agent's own reason and message, or if the command cannot be run.
 pub async fn run(
     mut command: Command,
     arguments: &[&str],
@@ -75,7 +77,7 @@ pub async fn run(
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
-        // Whoever ends before it was told everything says why.
+        // If the command exits before reading its input, it reports its own error.
         let _ = stdin.write_all(input.expose().as_bytes()).await;
     }
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -120,7 +122,7 @@ pub fn emptied(result: &Value) -> bool {
     result["emptied"] == true
 }
 
-/// The streams that a `leave` has destroyed, or that nobody leads after a `forget`, by their JSON.
+/// Returns the streams that `leave` destroyed or that `forget` left without a leader, from the command's JSON result.
 pub fn lost(told: &Value) -> Vec<String> {
     let names = ["lost", "leaderless"].into_iter().filter_map(|key| told[key].as_array()).flatten();
     names.filter_map(|name| name.as_str().map(str::to_owned)).collect()

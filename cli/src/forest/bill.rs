@@ -1,23 +1,23 @@
-//! What stands at a provider, and what it costs for as long as it does.
+//! The billable resources at a provider, and their monthly cost.
 
 use serde::Serialize;
 
 use crate::ui::counted;
 
-/// Everything that bears morpheus's label in a project, whichever forest it is of.
+/// The cost of all resources in a cloud project that have the morpheus label, across all forests.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Bill {
     pub servers: usize,
-    /// Directories that forests are recorded in: they stay when the last forest goes.
+    /// Number of Storage Boxes. They hold the registry, so they remain after the last forest is torn down.
     pub storage_boxes: usize,
-    /// So much a month, without tax, traffic and IPv4 addresses.
+    /// Monthly cost, excluding tax, traffic and IPv4 addresses.
     pub monthly: f64,
-    /// Like `EUR`.
+    /// The currency code, such as `EUR`.
     pub currency: String,
 }
 
 impl Bill {
-    /// A line for people; `None`: nothing stands.
+    /// Returns a one-line summary for the operator, or `None` if there are no billable resources.
     pub fn in_words(&self) -> Option<String> {
         let Self { servers, storage_boxes, monthly, currency } = self;
         let parts = [(*servers, "server"), (*storage_boxes, "Storage Box")];
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stands_is_told_in_one_line() {
+    fn cost_summary_counts_servers_and_storage_boxes() {
         let bill = |servers, storage_boxes, monthly| Bill {
             servers,
             storage_boxes,

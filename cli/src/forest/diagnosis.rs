@@ -1,4 +1,4 @@
-//! What an agent's report says to a person who waits for its node: whether all is there, and if not, why. Pure.
+//! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
 use forest_core::health::{Check, CheckName, HealthReport, PeerReport, Status};
 use forest_core::id::NodeId;
@@ -6,12 +6,12 @@ use forest_core::reason::Reason;
 
 use crate::plain;
 
-/// What is due of a node.
+/// The conditions under which a node counts as ready.
 #[derive(Debug, Clone, Default)]
 pub struct Due {
-    /// So many other nodes it is to know.
+    /// Number of other nodes that it must know.
     pub peers: usize,
-    /// Those of them that were silent before it came: that it does not reach them is no fault of its.
+    /// Peers that were already unreachable before the node was added. Failing to reach them does not count against it.
     pub away: Vec<NodeId>,
 }
 
@@ -22,18 +22,20 @@ impl Due {
         missing(report, self.peers) == 0 && (is_well || self.is_about_the_away(report))
     }
 
-    /// Is a witness counted still in a group that needs none? With it in the group, the death of its node costs two
-    /// voters of four, and so the quorum; it goes within seconds. Each node has to know that it is gone: those who count it
-    /// could elect nobody if the leader died now.
+    /// Returns whether the node still counts a witness in a meta group that no longer needs one.
+    ///
+    /// While the witness is a member, losing its node removes two of four voters and therefore the quorum. The witness
+    /// is removed within seconds. Every node has to learn of that, because nodes that still count it could not elect a
+    /// new leader.
     fn keeps_witness(&self, report: &HealthReport) -> bool {
         let group = report.checks[CheckName::NatsJetstream].observed_value.as_u64();
-        // There may be more than were planted: machines of their own that joined.
+        // There may be more peers than were planted, because other machines can register themselves.
         let known = report.checks[CheckName::PeersReachable].peers.as_ref();
         let peers = known.map_or(0, Vec::len).max(self.peers);
         peers >= 2 && group == u64::try_from(peers).ok().map(|peers| peers + 2)
     }
 
-    /// Is all that is wrong with a node that it does not reach those who are away?
+    /// Returns whether the node's only warnings concern peers that were already unreachable.
     fn is_about_the_away(&self, report: &HealthReport) -> bool {
         let is_away = |node: &str| self.away.iter().any(|away| away.as_str() == node);
         let peers = report.checks[CheckName::PeersReachable].peers.as_deref().unwrap_or_default();
@@ -52,7 +54,7 @@ impl Due {
             })
     }
 
-    /// What a node that answers is at, in words that change only when something does.
+    /// Describes the startup stage of a responding node. The text changes only when the node's state does.
     pub(super) fn stage(&self, report: &HealthReport) -> String {
         match missing(report, self.peers) {
             _ if self.is_met(report) => "ready".to_owned(),
@@ -71,16 +73,16 @@ impl Due {
     }
 }
 
-/// How many of its peers a node has not found in the registry yet: until then its checks say nothing of them.
+/// Returns how many peers the node has not found in the registry yet. Its checks do not cover those peers.
 pub(super) fn missing(report: &HealthReport, peers: usize) -> usize {
     let known = report.checks[CheckName::PeersReachable].peers.as_ref();
     known.map_or(0, |known| peers.saturating_sub(known.len()))
 }
 
-/// What every start goes through for some seconds is no complaint yet: said in a few words.
+/// Returns a short progress message if the node is in a normal, transient startup state.
 pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
     if let Some((_, check)) = of_step(report) {
-        // What the agent, or the forest's founder, is about to write.
+        // The agent or the forest's founder is about to write these.
         let soon = [Reason::EntryMissing, Reason::EntryDiffers, Reason::SecretsMissing];
         return soon.iter().any(|reason| check.is(*reason)).then_some("entering itself in the registry");
     }
@@ -100,13 +102,13 @@ pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
     .or_else(|| (report.step != "ready" && report.is_settled()).then_some("at its last steps"))
 }
 
-/// Why a node is not well: what the step that it stands at says, for all the rest follows from that; else the worst
-/// of its checks.
+/// Explains why a node is unhealthy. The check of its current step comes first, because the other failures follow from
+/// it. Otherwise the worst check is used.
 pub fn cause(report: &HealthReport) -> String {
     of_step(report).map_or_else(|| complaint(report), |(key, check)| told(key, check))
 }
 
-/// The check of the step that the node stands at, where it is not well.
+/// Returns the check that belongs to the node's current step, if that check reports a problem.
 fn of_step(report: &HealthReport) -> Option<(CheckName, &Check)> {
     let name = match report.step.as_str() {
         "share" => CheckName::ShareMounted,
@@ -118,10 +120,10 @@ fn of_step(report: &HealthReport) -> Option<(CheckName, &Check)> {
     (check.status != Status::Pass && !check.is(Reason::Starting)).then_some((name, check))
 }
 
-/// The worst check that is not well: its key, reason and sentence.
+/// Describes the worst check that does not pass: its name, output and reason code.
 pub fn complaint(report: &HealthReport) -> String {
     let checks = report.checks.iter();
-    // The first of the worst: the later ones follow from it.
+    // Take the first of equally bad checks, because the later ones are its consequences.
     let ill = checks.iter().rev().filter(|(_, check)| check.status != Status::Pass);
     ill.max_by_key(|(_, check)| check.status)
         .map_or_else(|| "all checks pass".to_owned(), |(key, check)| told(*key, check))
@@ -139,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// Of a node at this step, all of whose checks pass.
+    /// Returns the report of a node at this step whose checks all pass.
     fn at(step: &str) -> HealthReport {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let checks = json!({
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_server_is_still_to_be_reloaded_is_not_ready() {
+    fn node_is_not_ready_before_its_server_is_reloaded() {
         assert_eq!(Due::default().stage(&at("engine")), "step engine");
         assert!(Due::default().is_met(&at("ready")));
     }

@@ -1,4 +1,5 @@
-//! Other servers for a forest: whether they may follow on the stores of those that run, and what came of it.
+//! Safety checks for changing a forest's nats-server: whether the new version can use the existing stores, and whether
+//! any data was lost afterwards.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,9 +19,10 @@ use crate::failure::Failure;
 use crate::forest::inventory::Inventory;
 use crate::forest::probe::{Http, Target};
 
-/// A program that is asked for its version.
+/// Maximum time for `nats-server --version`.
 const ANSWER: Duration = Duration::from_secs(5);
-/// Streams whose leaders are new may need so long to tell what they have.
+/// Maximum wait for nodes to report their server versions, and for newly elected stream leaders to report their
+/// contents.
 const SETTLES: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -57,7 +59,7 @@ pub fn require_supported_file(path: &Path) -> Result<(), Failure> {
     require_supported_contents(&path.display().to_string(), &contents)
 }
 
-/// The version of the nats-server at `path`; `None`: it tells none, or is for other machines than this.
+/// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.
 pub async fn version(path: &Path) -> Option<Version> {
     let mut command = Command::new(path);
     command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
@@ -65,10 +67,12 @@ pub async fn version(path: &Path) -> Option<Version> {
     Version::printed(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// May a new node of the forest run this server beside the others? What they share could be lost with an older one.
+/// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated
+/// data.
 ///
 /// # Errors
-/// `engine_downgrade`, naming both. `engine_unsupported` if the server is too old for any forest.
+/// Fails with `engine_downgrade`, naming both versions, or with `engine_unsupported` if the server is too old for any
+/// forest.
 pub async fn may_join(registry: &Registry, forest: &ForestId, program: &Path) -> Result<(), Failure> {
     let Some(next) = version(program).await else { return Ok(()) };
     next.require_supported(program.display())?;
@@ -84,42 +88,42 @@ pub async fn may_join(registry: &Registry, forest: &ForestId, program: &Path) ->
     Err(Failure::new(Reason::EngineDowngrade, message))
 }
 
-/// A forest before its servers are replaced.
+/// The state of a forest before its servers are upgraded.
 #[derive(Debug, Clone)]
 pub struct Before {
-    /// Which server runs on each node.
+    /// The server version that runs on each node.
     runs: BTreeMap<NodeId, Version>,
-    /// The newest that wrote each node's store, or the older one with which a person went on.
+    /// The newest version that has written each node's store, or the older version that the operator downgraded to.
     wrote: BTreeMap<NodeId, Version>,
-    /// Nodes of which nobody tells that.
+    /// Nodes for which that version is unknown.
     untold: Vec<NodeId>,
-    /// Its streams, or why they cannot be counted.
+    /// The forest's streams, or the reason that they could not be listed.
     streams: Result<Inventory, String>,
 }
 
-/// What has changed for a node.
+/// The change of server version on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub node: NodeId,
-    /// The server that ran there.
+    /// The version before the upgrade.
     pub before: Option<Version>,
-    /// The one that runs now.
+    /// The version after the upgrade.
     pub after: Option<Version>,
 }
 
-/// What came of it.
+/// The comparison of a forest before and after an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct After {
-    /// Of every node.
+    /// The version change of every node.
     pub changes: Vec<Change>,
-    /// What streams have lost, a phrase each.
+    /// One description for each stream that lost messages or consumers.
     pub fewer: Vec<String>,
-    /// Why they could not be counted.
+    /// The reason that the streams could not be compared.
     pub uncounted: Option<String>,
 }
 
 impl Change {
-    /// `{"node_id","before","after"}`
+    /// Returns a JSON object with the keys `node_id`, `before` and `after`.
     pub fn json(&self) -> Value {
         let Self { node, before, after } = self;
         json!({"node_id": node.as_str(), "before": before, "after": after})
@@ -127,7 +131,8 @@ impl Change {
 }
 
 impl Before {
-    /// As the nodes and their entries tell. An agent that has just begun does not know its server yet: it is waited for.
+    /// Reads versions and streams from the nodes and their registry entries. It waits for agents that have just started
+    /// and do not know their server's version yet.
     pub async fn look(http: &Http, targets: &[Target], registry: &Registry, forest: &ForestId) -> Self {
         let until = Instant::now() + SETTLES;
         let mut runs = versions(http, targets).await;
@@ -150,12 +155,13 @@ impl Before {
         Self { runs, wrote, untold, streams }
     }
 
-    /// May a server of this version follow on every store?
+    /// Checks that a server of version `next` may be started on every node's store.
     ///
     /// # Errors
-    /// `engine_downgrade` with the first node where it may not, and what could be done.
+    /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
+    /// store's version is unknown and could be newer.
     pub fn allows(&self, next: Version, downgrade: bool) -> Result<(), Failure> {
-        // One that is away had no newer server than the others.
+        // Assume that an unreachable node ran no newer version than the others.
         let newest = self.wrote.values().max();
         if let Some(node) = self.untold.first().filter(|_| newest.is_none_or(|newest| next < *newest)) {
             let message = format!(
@@ -189,7 +195,7 @@ impl Before {
         Ok(())
     }
 
-    /// What has come of it.
+    /// Compares the current versions and streams with those before the upgrade.
     pub async fn compare(self, http: &Http, targets: &[Target]) -> After {
         let after = versions(http, targets).await;
         let change = |target: &Target| Change {
@@ -224,7 +230,7 @@ fn refused(node: &NodeId, newest: Version, next: Version, why: &str) -> Failure 
     Failure::new(Reason::EngineDowngrade, message)
 }
 
-/// What runs on the nodes that answer, as far as their agents or servers know.
+/// Returns the server version of each responding node, as reported by its agent or its server.
 async fn versions(http: &Http, targets: &[Target]) -> BTreeMap<NodeId, Option<Version>> {
     let answers = http.look(targets).await.into_iter().filter_map(|look| {
         let varz = look.varz.ok().map(|varz| varz.version);
@@ -244,7 +250,7 @@ async fn streams(http: &Http, targets: &[Target]) -> Result<Inventory, String> {
 }
 
 impl After {
-    /// What is to be said of losses.
+    /// Returns an error if any stream lost data.
     pub fn problem(&self) -> Option<Failure> {
         (!self.fewer.is_empty()).then(|| {
             let message = format!(
@@ -255,7 +261,7 @@ impl After {
         })
     }
 
-    /// `2.12.8 → 2.15.1`
+    /// Formats the version change of a node, such as `2.12.8 → 2.15.1`.
     pub fn of_node(&self, node: &str) -> Option<String> {
         let change = self.changes.iter().find(|change| change.node.as_str() == node)?;
         let said = |version: Option<Version>| version.map_or("?".to_owned(), |version| version.to_string());
@@ -272,7 +278,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_node_is_added_with_an_older_server_than_the_forests() {
+    async fn new_node_may_not_run_an_older_server_than_the_forest() {
         let dir = tempfile::tempdir().unwrap();
         let program = |version: &str| {
             let path = dir.path().join(version);

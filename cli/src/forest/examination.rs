@@ -1,5 +1,5 @@
-//! What a person should do about a forest, from what its nodes and their provider answer: causes, and not what follows
-//! from them. Pure.
+//! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
+//! reports root causes instead of their consequences. This module does no I/O.
 
 use forest_core::health::{Check, CheckName, HealthReport, Status};
 use forest_core::reason::{Reason, ReasonCode};
@@ -11,10 +11,11 @@ use super::report::{Absent, Orphan};
 use crate::failure::Failure;
 use crate::plain;
 
-/// Clocks may differ by so much, in seconds. A check is made every few seconds, so that its time is always a little past.
+/// Tolerated clock skew in seconds. More lag than lead is tolerated, because checks run every few seconds and their
+/// timestamps are always slightly old.
 const AHEAD: i64 = 10;
 const BEHIND: i64 = 60;
-/// Causes before what follows from them.
+/// The order in which checks are examined: causes come before their consequences.
 const ORDER: [CheckName; 7] = [
     CheckName::ShareMounted,
     CheckName::RegistryEntry,
@@ -25,39 +26,39 @@ const ORDER: [CheckName; 7] = [
     CheckName::PeersReachable,
 ];
 
-/// What was seen of a forest.
+/// The observed state of a forest.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen<'a> {
-    /// Its name.
+    /// The name of the forest.
     pub forest: &'a str,
-    /// What its nodes answered.
+    /// The probe results of its nodes.
     pub looks: &'a [Look],
-    /// Nodes of which no address is known.
+    /// Nodes without a known address.
     pub absent: &'a [Absent],
-    /// What is there and belongs to no node.
+    /// Leftover resources that belong to no node.
     pub orphans: &'a [Orphan],
-    /// Why nobody tells of the nodes' machines.
+    /// The error, if the provider failed to list the forest's machines.
     pub unlocated: Option<&'a Failure>,
-    /// By the clock here.
+    /// The current time on the operator's machine.
     pub now: Timestamp,
 }
 
-/// One thing to do.
+/// A problem and its remedy.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Finding {
-    /// `fail`: something does not work; `warn`: it works, and may not for long.
+    /// The severity: `fail` if something is broken, `warn` if it still works but is at risk.
     pub status: Status,
-    /// The nodes that it is about; none: the forest.
+    /// The affected nodes. It is empty if the finding concerns the whole forest.
     pub nodes: Vec<String>,
     pub reason: Option<ReasonCode>,
-    /// What is wrong.
+    /// The description of the problem.
     pub message: String,
-    /// What a person can do.
+    /// The suggested remedy.
     pub next: String,
 }
 
 impl Seen<'_> {
-    /// What is to be done, the most urgent first.
+    /// Returns all findings, the most urgent first.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         let mut found: Vec<_> = self.unlocated.map(|err| self.provider(err)).into_iter().collect();
@@ -73,7 +74,7 @@ impl Seen<'_> {
             message: format!("the {} {} belongs to no node", orphan.kind, plain::line(&orphan.id)),
             next: format!("morpheus grow {} --repair", self.forest),
         }));
-        // Causes stay before what follows from them.
+        // The sort is stable, so causes stay ahead of their consequences.
         found.sort_by_key(|finding| std::cmp::Reverse(finding.status));
         found
     }
@@ -88,7 +89,7 @@ impl Seen<'_> {
         }
     }
 
-    /// As it is for this forest.
+    /// Returns the remedy for `reason` with this forest's name filled in.
     fn remedy(&self, reason: Reason) -> String {
         reason.remedy().replace("FOREST", self.forest)
     }
@@ -102,18 +103,19 @@ impl Seen<'_> {
             || self.looks.iter().any(|look| look.health.is_err() && look.target.node.as_str() == node)
     }
 
-    /// Is that node's server of no use to the others, for a reason that is told anyway?
+    /// Returns whether the node is unreachable or its server is down. Both have their own finding.
     fn is_away(&self, node: &str) -> bool {
         self.is_silent(node) || self.reports().any(|report| report.node_id == node && !serves(report))
     }
 
-    /// Is that node's firewall not as it should be, which is told anyway?
+    /// Returns whether the node's firewall check reports a problem, which has its own finding.
     fn is_shut(&self, node: &str) -> bool {
         let ill = |report: &HealthReport| report.checks[CheckName::FirewallRules].status != Status::Pass;
         self.reports().any(|report| report.node_id == node && ill(report))
     }
 
-    /// Streams that nobody leads though no node is away and the group has a leader: else those are what is wrong.
+    /// Reports leaderless streams, but only if all nodes are up and the meta group has a leader. Otherwise the streams
+    /// are a consequence of those problems.
     fn streams(&self) -> Option<Finding> {
         let all_are_there = self.looks.iter().all(|look| look.health.is_ok()) && self.absent.is_empty();
         let is_led = self.reports().all(|report| report.leader.is_some() && serves(report));
@@ -134,7 +136,7 @@ impl Seen<'_> {
         })
     }
 
-    /// Nodes whose agents do not answer.
+    /// Reports the nodes whose agents are unreachable.
     fn silent(&self) -> Vec<Finding> {
         let (mut dead, mut alone) = (Vec::new(), Vec::new());
         for look in self.looks {
@@ -169,7 +171,7 @@ impl Seen<'_> {
         finding(dead, &what, next).into_iter().chain(alone).collect()
     }
 
-    /// What the nodes that answer are ill of, once for all that have the same.
+    /// Reports the failing checks of responding nodes, with one finding for all nodes that share a reason code.
     fn ill(&self) -> Vec<Finding> {
         let mut found: Vec<Finding> = Vec::new();
         for name in ORDER {
@@ -210,7 +212,7 @@ impl Seen<'_> {
         found
     }
 
-    /// Does it come of something that is told anyway?
+    /// Returns whether this check's problem is a consequence of another one that is already reported.
     fn follows(&self, report: &HealthReport, name: CheckName, check: &Check) -> bool {
         let fails = |name: CheckName| report.checks[name].status == Status::Fail;
         let is_ill = |name: CheckName| report.checks[name].status != Status::Pass;
@@ -224,7 +226,7 @@ impl Seen<'_> {
                 waits_for_registry(report)
                     && (is_ill(CheckName::ShareMounted) || is_ill(CheckName::RegistryEntry))
             }
-            // Where it listens now nobody looks any more.
+            // An engine that needs a restart may still listen at its old address, which is no longer probed.
             CheckName::NatsServer => fails(CheckName::EngineProcess) || needs_restart(report),
             CheckName::NatsJetstream => {
                 let missed = &check.not_current;
@@ -265,7 +267,7 @@ impl Seen<'_> {
         })
     }
 
-    /// Agents of several versions, and engines: an upgrade that was not finished.
+    /// Reports mixed agent or engine versions, which indicate an unfinished upgrade.
     fn versions(&self) -> Vec<Finding> {
         let agents = |report: &HealthReport| Some(report.release_id.clone());
         let engines = |report: &HealthReport| report.engine.version.clone();
@@ -291,18 +293,19 @@ impl Seen<'_> {
     }
 }
 
-/// Does its server run and answer?
+/// Returns whether the node's server is running and responding.
 fn serves(report: &HealthReport) -> bool {
     let servers = [CheckName::EngineProcess, CheckName::NatsServer];
     servers.into_iter().all(|name| report.checks[name].status != Status::Fail)
 }
 
-/// Is there no engine for want of the registry? Then what keeps that away is as bad as a dead engine.
+/// Returns whether the engine is waiting for the registry. Whatever blocks the registry is then as severe as a dead
+/// engine.
 fn waits_for_registry(report: &HealthReport) -> bool {
     report.checks[CheckName::EngineProcess].is(Reason::EngineWaitsForRegistry)
 }
 
-/// Runs the engine by other values than are configured?
+/// Returns whether the engine runs with outdated settings and needs a restart.
 fn needs_restart(report: &HealthReport) -> bool {
     report.checks[CheckName::EngineProcess].is(Reason::EngineRestartNeeded)
 }

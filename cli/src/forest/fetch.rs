@@ -1,4 +1,4 @@
-//! Fetching a program that is configured by URL and SHA-256.
+//! Downloads a binary that is configured by URL and SHA-256.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::download;
 use crate::failure::Failure;
 use crate::ui::progress::Progress;
 
-/// So long nothing may come.
+/// Timeout for connecting and for each read.
 const STALL: Duration = Duration::from_secs(30);
 
-/// The program, once its SHA-256 is the one that is configured.
+/// Returns the contents of the binary after verifying them against the configured SHA-256.
 pub(crate) async fn fetch(name: &str, from: &Download, progress: &mut Progress) -> Result<Vec<u8>, Failure> {
     let shown = printable(&from.url);
     let failed = |why: &str| {

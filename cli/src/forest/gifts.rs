@@ -1,5 +1,7 @@
-//! What the engines of a forest are given: variables, whose values go into the forest's secrets, and files, which go
-//! beside its programs. Its record, and what new nodes are told, have names and digests alone.
+//! The launch options of a forest's engines: environment variables and files.
+//!
+//! Variable values are stored in the forest's secrets, and files are stored next to its binaries. The forest record and
+//! the user data of new nodes contain only names and digests.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -19,42 +21,42 @@ use crate::args;
 use crate::environment::Environment;
 use crate::failure::Failure;
 
-/// By which NimsForest finds all its other files.
+/// The main configuration file of NimsForest. It refers to all other files.
 const FOREST_YAML: &str = "forest.yaml";
-/// No file of text is larger, in bytes.
+/// Maximum size of an input file, in bytes.
 const MOST: usize = 4 << 20;
 
-/// What is recorded.
+/// The launch options as stored in the forest record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Gifts {
-    /// Names of variables.
+    /// The names of the environment variables.
     pub secrets: Vec<String>,
-    /// Files of NimsForest.
+    /// The configuration files of NimsForest.
     pub files: Vec<Gift>,
 }
 
-/// One file.
+/// A file that is delivered to the engines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gift {
-    /// Where it is to be, relative to forest.yaml.
+    /// The destination path, relative to the directory of `forest.yaml`.
     pub path: String,
-    /// As it is kept for the nodes.
+    /// The name and digest of the stored artifact.
     #[serde(flatten)]
     pub shelved: Shelved,
 }
 
 impl Gifts {
-    /// Is there anything?
+    /// Returns whether there are no variables and no files.
     #[must_use]
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The files as an agent finds them in a directory of its machine: names and digests alone.
+    /// Returns the `agent.yaml` entries for the files, given the directory on the node that holds the artifacts.
     ///
     /// # Errors
-    /// [`Failure`] where their record is damaged.
+    /// Returns a [`Failure`] if a recorded name or digest is invalid.
     pub fn files_in(&self, dir: &str) -> Result<Vec<agent_yaml::File>, Failure> {
         let file = |gift: &Gift| {
             let Download { sha256, .. } = gift.shelved.lying_in(dir)?;
@@ -65,7 +67,7 @@ impl Gifts {
     }
 }
 
-/// How the engines of other machines take these variables over, in words.
+/// Returns instructions for making remote engines use these variables.
 #[must_use]
 pub fn taken_over(gifts: &Gifts, values: &[(String, Secret)]) -> String {
     let unknown = values.iter().filter(|(name, _)| !gifts.secrets.contains(name));
@@ -81,25 +83,25 @@ pub fn taken_over(gifts: &Gifts, values: &[(String, Secret)]) -> String {
     )
 }
 
-/// A file, whole.
+/// An artifact and its contents.
 pub type Content = (Shelved, Arc<Vec<u8>>);
 
-/// What a command brings.
+/// The launch options that a command read from its arguments, including values and file contents.
 #[derive(Debug, Clone, Default)]
 pub struct Brought {
-    /// What is recorded of it.
+    /// The names and digests to record.
     pub gifts: Gifts,
-    /// The variables.
+    /// The names and values of the variables.
     pub values: Vec<(String, Secret)>,
-    /// The files.
+    /// The contents of the files.
     pub contents: Vec<Content>,
 }
 
 impl Brought {
-    /// As the command line names it.
+    /// Reads the variables and files that the command line names.
     ///
     /// # Errors
-    /// [`Failure`] naming what is not there, or not fit.
+    /// Returns a [`Failure`] that names the missing or invalid input.
     pub fn read(args: &args::Gifts, env: &Environment) -> Result<Self, Failure> {
         let values = variables(&args.env, args.env_file.as_deref(), env)?;
         let secrets = values.iter().map(|(name, _)| name.clone()).collect();
@@ -108,10 +110,11 @@ impl Brought {
     }
 }
 
-/// Variables of the caller's environment, and of a file that only the caller can read; each once.
+/// Reads variables from a private env file and from the caller's environment. The environment overrides the file.
 ///
 /// # Errors
-/// [`Failure`]; nothing in it may be a value.
+/// Returns a [`Failure`] if a variable is invalid or unset, or if the file is invalid or accessible to other users. The
+/// message never contains a value.
 pub fn variables(
     names: &[String],
     file: Option<&Path>,
@@ -158,7 +161,7 @@ fn private(path: &Path) -> Result<Secret, Failure> {
     Secret::read(file, MOST).map_err(failed)
 }
 
-/// Each with its path relative to forest.yaml, by which NimsForest looks for it.
+/// Reads the files and records each path relative to `forest.yaml`, which is how NimsForest resolves it.
 fn files(paths: &[PathBuf]) -> Result<Vec<(Gift, Content)>, Failure> {
     let usage = |message: String| Failure::new(Reason::Usage, message);
     let mut found = Vec::new();
@@ -200,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_come_from_the_environment_and_are_in_no_error() {
+    fn variables_come_from_the_environment_and_errors_hide_values() {
         let env = Environment::from([("KEY", "s3cret"), ("EMPTY", "")]);
         let told = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_named_from_forest_yaml_on() {
+    fn file_paths_are_relative_to_forest_yaml() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("conf/scripts")).unwrap();
         let at = |name: &str| dir.path().join(name);

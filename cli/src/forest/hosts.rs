@@ -1,12 +1,14 @@
-//! Where the machines of nodes are, as whoever has them says. Nodes are logged in to nowhere else: the registry's
-//! addresses are written by the nodes themselves, and a stolen one would lead root's commands to where it likes.
+//! The addresses of the nodes' machines, as reported by the provider.
+//!
+//! morpheus logs in only to these addresses. Nodes write their own addresses to the registry, so a compromised node
+//! could use those to redirect root commands to any host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use forest_core::id::NodeId;
 
-/// A machine's address, which nothing but the answer of whoever has it makes.
+/// A trusted machine address. It is created only from the provider's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Host(IpAddr);
 
@@ -20,7 +22,7 @@ impl Host {
     }
 }
 
-/// The machines of a forest, by node; also those of no member.
+/// The machines of a forest by node ID, including machines that belong to no member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hosts(BTreeMap<NodeId, Host>);
 
@@ -31,12 +33,12 @@ impl FromIterator<(NodeId, Host)> for Hosts {
 }
 
 impl Hosts {
-    /// Whose they are.
+    /// Returns the IDs of the nodes that have a machine.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.0.keys()
     }
 
-    /// The machine of a node, if there is one.
+    /// Returns the machine of a node, if it has one.
     pub fn get(&self, node: &NodeId) -> Option<Host> {
         self.0.get(node).copied()
     }

@@ -1,4 +1,5 @@
-//! What streams a forest has and how much is in each, as its servers tell: counted before and after these are replaced.
+//! Statistics of a forest's streams, as reported by its servers. They are compared before and after an upgrade to
+//! detect data loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use forest_core::id::NodeId;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// What of an engine's /jsz is used.
+/// The fields of a server's `/jsz` response that morpheus uses.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Jsz {
@@ -51,26 +52,26 @@ struct Consumer {
     config: Value,
 }
 
-/// What is in a stream.
+/// The statistics of one stream.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Held {
     state: State,
-    /// By its leader's word.
+    /// Whether the state was reported by the stream's leader.
     is_leaders: bool,
-    /// Do messages go by themselves: consumed, too old, too many?
+    /// Whether retention or limits remove messages automatically.
     flows: bool,
     consumers: BTreeSet<String>,
-    /// The level of JetStream's API that it needs, or a consumer of it.
+    /// The highest JetStream API level that the stream or one of its consumers requires.
     level: u32,
 }
 
-/// The streams of a forest by name; of `$G` without the account.
+/// The streams of a forest, keyed by `account/stream`. Streams of the `$G` account have no prefix.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Inventory(BTreeMap<String, Held>);
 
 impl Inventory {
-    /// Out of what every server told. What a stream's leader says of it counts; while it has none, the most that anybody
-    /// has.
+    /// Merges the responses of all servers. A stream's state comes from its leader, or from the replica with the most
+    /// messages if it has no leader.
     pub fn of(answers: &[(NodeId, Jsz)]) -> Self {
         let mut streams: BTreeMap<String, Held> = BTreeMap::new();
         for (node, jsz) in answers {
@@ -84,12 +85,12 @@ impl Inventory {
         Self(streams)
     }
 
-    /// The streams that need more than this level of JetStream's API.
+    /// Returns the streams that require a higher JetStream API level than `level`.
     pub fn above(&self, level: u32) -> Vec<&str> {
         self.0.iter().filter(|(_, held)| held.level > level).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// What of this is missing in `after`, a phrase a stream.
+    /// Returns one description for each stream that has lost messages or consumers in `after`.
     pub fn missing_in(&self, after: &Self) -> Vec<String> {
         self.0.iter().filter_map(|(name, held)| held.missing_in(name, after.0.get(name))).collect()
     }
@@ -110,7 +111,7 @@ impl Held {
         self.level = self.level.max(level(&stream.config));
         for consumer in &stream.consumer_detail {
             self.level = self.level.max(level(&consumer.config));
-            // Others go with their clients.
+            // Ephemeral consumers disappear with their clients, so they are not tracked.
             if consumer.config.get("durable_name").is_some() {
                 self.consumers.insert(consumer.name.clone());
             }
@@ -123,7 +124,7 @@ impl Held {
         };
         let gone: Vec<&str> = self.consumers.difference(&after.consumers).map(String::as_str).collect();
         let (before, now) = (self.state, after.state);
-        // What has left at the front of a stream that flows was not lost.
+        // Messages that retention or limits removed from the start of the stream are not losses.
         let left = if self.flows { now.first_seq.saturating_sub(before.first_seq) } else { 0 };
         let lost = now.last_seq < before.last_seq || now.messages + left < before.messages;
         let mut parts = Vec::new();
@@ -157,7 +158,7 @@ mod tests {
     use super::*;
 
     fn server(node: &str, leader: &str, messages: u64, config: &Value) -> (NodeId, Jsz) {
-        // As 2.15.1 answers, shortened.
+        // A shortened response of nats-server 2.15.1.
         let jsz = json!({"server_id": "N", "account_details": [{"name": "$G", "id": "$G", "stream_detail": [{
             "name": "orders", "cluster": {"name": "grove", "leader": leader}, "config": config,
             "state": {"messages": messages, "bytes": 1, "first_seq": 401 - messages, "last_seq": 400, "consumer_count": 2},
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_is_named_and_what_was_consumed_is_not() {
+    fn lost_messages_are_reported_but_consumed_ones_are_not() {
         let plain = json!({"retention": "limits", "max_age": 0, "max_msgs": -1});
         let before = inventory(400, &plain);
         assert_eq!(before.missing_in(&inventory(400, &plain)), [""; 0]);
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_need_a_newer_server_are_known() {
+    fn streams_that_require_a_higher_api_level_are_listed() {
         let plain = inventory(400, &json!({}));
         assert_eq!((plain.above(0), plain.above(1)), (vec!["orders"], Vec::new()));
         let counter = inventory(400, &json!({"metadata": {"_nats.req.level": "2"}}));

@@ -1,5 +1,5 @@
-//! What this machine has of a forest's clients from outside: the seed of each one's nkey, the certificate by which they know
-//! the forest, and a context of the `nats` command for each. Secrets lie in files for their owner alone (0600).
+//! The credentials of a forest's external clients on the operator's machine: each user's nkey seed, the forest's CA
+//! certificate, and a `nats` CLI context per user. All files have mode 0600.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,10 +15,10 @@ use crate::environment::Environment;
 use crate::failure::Failure;
 use crate::files;
 
-/// What begins the names of files that are being written.
+/// The name prefix of temporary files.
 const UNFINISHED: &str = ".new.";
 
-/// The files of one forest.
+/// The client credentials of one forest.
 pub(crate) struct Keyring {
     forest: ForestId,
     dir: PathBuf,
@@ -26,10 +26,10 @@ pub(crate) struct Keyring {
 }
 
 impl Keyring {
-    /// Below the configuration's directory.
+    /// Locates the keyring under the XDG configuration directory.
     ///
     /// # Errors
-    /// [`Failure`] where there is no home.
+    /// Returns a [`Failure`] if neither `HOME` nor `XDG_CONFIG_HOME` is set.
     pub(crate) fn of(forest: &ForestId, env: &Environment) -> Result<Self, Failure> {
         let config = env.xdg("XDG_CONFIG_HOME", ".config").ok_or_else(|| {
             Failure::new(
@@ -44,22 +44,23 @@ impl Keyring {
         })
     }
 
-    /// The file with the seed of a user.
+    /// Returns the path of a user's seed file.
     pub(crate) fn seed(&self, name: &UserName) -> PathBuf {
         self.dir.join(format!("{name}.nk"))
     }
 
-    /// The file with the certificate of the forest's authority.
+    /// Returns the path of the forest's CA certificate.
     pub(crate) fn authority(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
-    /// The name of a user's context. Neither part has a dot in it.
+    /// Returns the name of a user's context, `FOREST.USER`. It is unambiguous because neither part contains a dot.
     pub(crate) fn context(&self, name: &UserName) -> String {
         format!("{}.{name}", self.forest)
     }
 
-    /// By what a context is known to be of this forest's user; one without it is somebody's own.
+    /// Returns the description that marks a context as written by morpheus. A context without it belongs to the
+    /// operator.
     fn description(&self, name: Option<&UserName>) -> String {
         match name {
             Some(name) => format!("morpheus: {name} at forest {}", self.forest),
@@ -67,10 +68,10 @@ impl Keyring {
         }
     }
 
-    /// The key of a user, where its seed lies here.
+    /// Returns the public key of a user, or `None` if its seed is not on this machine.
     ///
     /// # Errors
-    /// [`Failure`] where the file is none of a seed.
+    /// Returns a [`Failure`] if the file is unreadable or does not contain a valid seed.
     pub(crate) fn key(&self, name: &UserName) -> Result<Option<PublicKey>, Failure> {
         let path = self.seed(name);
         let text = match fs::read_to_string(&path) {
@@ -86,12 +87,12 @@ impl Keyring {
         public(&key).map(Some)
     }
 
-    /// Makes a key for a user, and writes its seed down first.
+    /// Generates a key for a user, saves the seed, and returns the public key.
     pub(crate) fn make(&self, name: &UserName) -> Result<PublicKey, Failure> {
         let key = KeyPair::new_user();
         let seed = key.seed().map_err(|err| Failure::new(Reason::LocalState, err.to_string()))?;
         files::make_dir(&self.dir)?;
-        // Of whoever was cut short, seeds among them.
+        // Delete the temporary files of interrupted runs, because they may contain seeds.
         for left in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if left.file_name().to_string_lossy().starts_with(UNFINISHED) {
                 remove(&left.path())?;
@@ -101,14 +102,14 @@ impl Keyring {
         public(&key)
     }
 
-    /// Writes the certificates by which clients know the forest's servers.
+    /// Writes the CA certificates with which clients verify the forest's servers.
     pub(crate) fn trust(&self, authority: &str) -> Result<(), Failure> {
         files::make_dir(&self.dir)?;
         files::replace(&self.authority(), authority)
     }
 
-    /// Writes a context for a user, with these servers. Its name; `None` where somebody has one of that name already, which is
-    /// left alone.
+    /// Writes a user's context with these servers, and returns its name. Returns `None` without writing if the operator
+    /// has their own context of that name.
     pub(crate) fn write(
         &self,
         name: &UserName,
@@ -125,7 +126,7 @@ impl Keyring {
         self.put(self.context(name), &text)
     }
 
-    /// Writes a context, named as the forest, for clients of this very machine, who need no key.
+    /// Writes a context, named after the forest, for local clients that need no key.
     pub(crate) fn write_local(&self, servers: &str) -> Result<Option<String>, Failure> {
         let text = json!({"description": self.description(None), "url": servers});
         self.put(self.forest.to_string(), &text)
@@ -141,7 +142,7 @@ impl Keyring {
         Ok(Some(context))
     }
 
-    /// Deletes what a user has here, and the rest with the last one.
+    /// Deletes a user's seed and context. Deleting the last user also removes the directory.
     pub(crate) fn forget(&self, name: &UserName) -> Result<(), Failure> {
         let context = Some(self.file_of(&self.context(name)))
             .filter(|path| is_described(path, &self.description(Some(name))));
@@ -149,7 +150,7 @@ impl Keyring {
         if self.users().is_empty() { files::remove_dir(&self.dir) } else { Ok(()) }
     }
 
-    /// Deletes what all of them have.
+    /// Deletes the seeds and contexts of all users, and the context for local clients.
     pub(crate) fn forget_all(&self) -> Result<(), Failure> {
         let local = self.file_of(self.forest.as_str());
         if is_described(&local, &self.description(None)) {
@@ -158,7 +159,7 @@ impl Keyring {
         self.users().iter().try_for_each(|name| self.forget(name))
     }
 
-    /// Whose seeds lie here.
+    /// Returns the users whose seeds are on this machine, sorted by name.
     pub(crate) fn users(&self) -> Vec<UserName> {
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let name = |file: fs::DirEntry| file.file_name().to_str()?.strip_suffix(".nk")?.parse().ok();
@@ -196,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_a_seed_and_a_context_until_it_is_forgotten() {
+    fn seed_and_context_exist_until_the_user_is_deleted() {
         let home = tempfile::tempdir().unwrap();
         let env = Environment::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
         let ring = Keyring::of(&"grove".parse().unwrap(), &env).unwrap();
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_seed_is_said_and_shown_to_nobody() {
+    fn invalid_seed_error_names_the_file_but_hides_its_contents() {
         let home = tempfile::tempdir().unwrap();
         let env = Environment::from([("HOME", home.path().to_str().unwrap())]);
         let ring = Keyring::of(&"grove".parse().unwrap(), &env).unwrap();

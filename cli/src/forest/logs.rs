@@ -1,4 +1,4 @@
-//! One line of a log: who wrote it, and when. Pure.
+//! Log lines with their source and timestamp, and helpers for filtering them.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +11,25 @@ use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// Whose node's.
+    /// The node that wrote the line.
     pub node: NodeId,
-    /// `agent`, `engine` or another child.
+    /// The process that wrote the line: `agent`, `engine` or another child of the agent.
     pub source: String,
-    /// When it was written, if it or an earlier line says so.
+    /// The timestamp of this line, or of the last earlier line that had one.
     pub time: Option<Timestamp>,
-    /// What it says.
+    /// The text of the line.
     pub text: String,
 }
 
 impl Line {
-    /// As programs read it.
+    /// Returns the JSON object for machine-readable output.
     pub(crate) fn json(&self) -> Value {
         let Self { node, source, time, text } = self;
         json!({"node_id": node.as_str(), "source": source, "time": time.map(rfc3339), "line": text})
     }
 }
 
-/// The newest `most` lines of each node, in their order; `None`: all.
+/// Keeps the newest `most` lines of each node, in their original order. `None` keeps all lines.
 pub(crate) fn newest(mut lines: Vec<Line>, most: Option<usize>) -> Vec<Line> {
     let Some(most) = most else { return lines };
     let mut kept = BTreeMap::<NodeId, usize>::new();
@@ -43,8 +43,8 @@ pub(crate) fn newest(mut lines: Vec<Line>, most: Option<usize>) -> Vec<Line> {
     lines
 }
 
-/// The time a line says it was written: RFC 3339 as the agent writes it, or as nats-server does,
-/// `[pid] 2026/11/22 20:16:55.123456`, in the machine's own zone.
+/// Parses the timestamp of a log line. The agent writes RFC 3339, and nats-server writes `[pid] 2026/11/22
+/// 20:16:55.123456` in the local time zone.
 pub(crate) fn time(line: &str) -> Option<Timestamp> {
     let mut words = line.split_ascii_whitespace();
     let first = words.next()?;
@@ -56,7 +56,7 @@ pub(crate) fn time(line: &str) -> Option<Timestamp> {
     local.to_zoned(TimeZone::system()).ok().map(|zoned| zoned.timestamp())
 }
 
-/// The moment that `--since` means: a time, or so long before `now`.
+/// Parses the value of `--since`: a timestamp, or a duration before `now`.
 pub fn since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_writers_times_are_read() {
+    fn agent_and_nats_server_timestamps_are_parsed() {
         let at = "2026-11-22T20:16:55.123456Z".parse().ok();
         assert_eq!(time("2026-11-22T20:16:55.123456Z  INFO started"), at);
         let local =
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn since_is_a_time_or_a_span() {
+    fn since_accepts_a_timestamp_or_a_duration() {
         let now: Timestamp = "2026-11-22T20:00:00Z".parse().unwrap();
         assert_eq!(since("10m", now), "2026-11-22T19:50:00Z".parse().map_err(|_| String::new()));
         assert_eq!(since("2026-11-22T19:50:00Z", now), since("10m", now));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn of_each_node_the_newest_lines_stay() {
+    fn tail_keeps_the_newest_lines_of_each_node() {
         let line = |node: &str, text: &str| Line {
             node: node.parse().unwrap(),
             source: "agent".to_owned(),
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_line_panics(line in "\\PC*[\\x00-\\x1f]{0,3}\\PC*") {
+        fn timestamp_parser_never_panics(line in "\\PC*[\\x00-\\x1f]{0,3}\\PC*") {
             let _ = time(&line);
         }
     }

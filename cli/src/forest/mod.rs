@@ -1,4 +1,4 @@
-//! What every forest is, whoever has its machines. Nothing here knows a provider but by `provider::Provider`.
+//! Provider-independent forest logic. This module uses providers only through the `provider::Provider` trait.
 
 pub mod agent;
 pub mod bill;

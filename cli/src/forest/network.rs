@@ -1,4 +1,5 @@
-//! The loopback addresses of forests: each forest has a network 127.x.y, each node an address 127.x.y.n. Pure.
+//! Loopback addresses of local forests. Each forest has a network `127.x.y`, and each node has an address `127.x.y.n`.
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,27 +8,27 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// `127.x.y`. Those that begin with 127.0 are left to others.
+/// A loopback network `127.x.y`. Networks under `127.0` are left to other software.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Network(u8, u8);
 
-/// How many networks there are.
+/// The number of available networks.
 const ALL: u64 = 255 * 256;
 
-/// The text is no network.
+/// The error for text that is not a valid network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a network like 127.33.7")]
 pub struct NetworkError(String);
 
 impl Network {
-    /// The address of the `n`th node, if there is one: the first is 1, the last 254.
+    /// Returns the address of the `n`th node, or `None` unless `n` is between 1 and 254.
     pub fn address(self, n: u64) -> Option<Ipv4Addr> {
         let n = u8::try_from(n).ok().filter(|n| (1..255).contains(n))?;
         Some(Ipv4Addr::new(127, self.0, self.1, n))
     }
 
-    /// The network that an address lies in.
+    /// Returns the network that contains `address`, or `None` if it is outside the available range.
     pub fn of(address: Ipv4Addr) -> Option<Self> {
         let [127, x, y, _] = address.octets() else {
             return None;
@@ -35,7 +36,8 @@ impl Network {
         (x > 0).then_some(Self(x, y))
     }
 
-    /// A network that is not `taken`, looked for from a place that follows from `seed`; `None`: all are.
+    /// Returns a network that is not `taken`, searching from a position derived from `seed`. Returns `None` if all are
+    /// taken.
     pub fn choose(seed: u64, taken: &BTreeSet<Self>) -> Option<Self> {
         (0..ALL)
             .filter_map(|step| {
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_networks_are_found_and_then_none() {
+    fn choose_returns_distinct_networks_and_none_when_all_are_taken() {
         let mut taken = BTreeSet::new();
         while let Some(network) = Network::choose(4711, &taken) {
             assert!(taken.insert(network));
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_end_where_the_network_does() {
+    fn host_numbers_and_networks_outside_the_range_are_rejected() {
         let network: Network = "127.33.7".parse().unwrap();
         assert_eq!(network.address(1), Some(Ipv4Addr::new(127, 33, 7, 1)));
         assert_eq!(network.address(0), None);
@@ -104,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_chosen_network_is_free_and_has_one_spelling(seed: u64, taken in proptest::collection::btree_set(any::<u64>(), 0..20)) {
+        fn chosen_network_is_free_and_round_trips_through_text(seed: u64, taken in proptest::collection::btree_set(any::<u64>(), 0..20)) {
             let taken = taken.into_iter().filter_map(|seed| Network::choose(seed, &BTreeSet::new())).collect();
             let network = Network::choose(seed, &taken).unwrap();
             prop_assert!(!taken.contains(&network));

@@ -1,4 +1,4 @@
-//! Where clients from outside find the nodes of a forest, and what this machine's clients are told of it.
+//! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -18,24 +18,26 @@ use crate::environment::Environment;
 use crate::failure::Failure;
 use crate::ui::Ui;
 
-/// So long all nodes may be silent, or let nobody in yet: a busy machine answers late.
+/// Maximum wait for any node to report an ingress server. A busy machine can respond late.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// Interval between health probes.
 const LOOK: Duration = Duration::from_millis(200);
 
 impl<P: Provider> Forest<'_, P> {
-    /// What each node says of itself, in the order of the targets.
+    /// Returns the health report of each node, in the order of the targets.
     pub(crate) async fn reports(&self) -> Vec<Result<HealthReport, String>> {
         let answers = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
         join_all(answers).await.into_iter().map(|answer| answer.map(|health| health.report)).collect()
     }
 
-    /// Writes for each user who is let in, and whose seed lies here, where the nodes are now, and by what they are known.
-    /// The servers, and the contexts of the nats command; none of both where there is no such user.
+    /// Writes the CA certificate, and a `nats` context with the current server addresses for each user whose seed is on
+    /// this machine.
+    ///
+    /// Returns the comma-separated server URLs and the context names. Both are empty if there is no such user.
     ///
     /// # Errors
-    /// [`Failure`] where no node lets clients in, the forest's secrets cannot be read, or a file cannot be written. The
-    /// servers that clients were told before stay, then.
+    /// Returns a [`Failure`] if no node accepts external clients, the forest's secrets cannot be read, or a file cannot
+    /// be written. Contexts that were not rewritten keep their previous servers.
     pub(crate) async fn tell_clients(&self, ring: &Keyring) -> Result<(String, Vec<String>), Failure> {
         let secrets = self.provider.store().secrets(&self.plan.id)?;
         let (known, here) = (secrets.clients().users, ring.users());
@@ -43,7 +45,7 @@ impl<P: Provider> Forest<'_, P> {
         if users.is_empty() {
             return Ok(Default::default());
         }
-        // Whoever answers, the old authority's certificate may be good for nothing.
+        // Update the CA even if no node responds, because the old certificate may no longer be valid.
         let authority = secrets.record().and_then(Record::trust).map(|trust| trust.certificates());
         ring.trust(&authority.unwrap_or_default())?;
         let urls = self.servers().await?;
@@ -67,7 +69,8 @@ impl<P: Provider> Forest<'_, P> {
     }
 }
 
-/// Tells the clients of this machine of nodes that have changed. What changed them is done: that it fails is a note, no more.
+/// Refreshes the client contexts after the nodes have changed. That change has already succeeded, so a failure here is
+/// only printed as a note.
 pub(crate) async fn tell_clients_anew<P: Provider>(provider: &P, id: &ForestId, env: &Environment, ui: &Ui) {
     let ring = Keyring::of(id, env).ok().filter(|ring| !ring.users().is_empty());
     let Some(ring) = ring else { return };
@@ -81,7 +84,7 @@ pub(crate) async fn tell_clients_anew<P: Provider>(provider: &P, id: &ForestId, 
     }
 }
 
-/// Nobody lets clients in.
+/// Builds the error for a forest in which no node accepts external clients.
 fn closed(forest: &str, reports: &[Result<HealthReport, String>]) -> Failure {
     let next = format!("once one does: morpheus connect {forest} --context");
     match reports.iter().find_map(|report| report.as_ref().ok()) {
@@ -98,8 +101,8 @@ fn closed(forest: &str, reports: &[Result<HealthReport, String>]) -> Failure {
     }
 }
 
-/// The URLs of the servers that let them in, as clients take a list; `None`: none does. One that does not answer is named at
-/// the others' port: it may be back tomorrow.
+/// Returns the comma-separated URLs of the ingress servers, or `None` if no node reports one. An unreachable node is
+/// listed with the port of the others, because it may come back.
 fn servers(targets: &[Target], reports: &[Result<HealthReport, String>]) -> Option<String> {
     let port = |report: &Result<HealthReport, String>| Some(report.as_ref().ok()?.outside.as_ref()?.port);
     let usual = reports.iter().find_map(port)?;

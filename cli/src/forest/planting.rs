@@ -1,7 +1,7 @@
-//! New nodes, from the record to health.
+//! Provisions nodes that have been recorded, and waits until they are healthy.
 //!
-//! What can be known to fail has failed before ([`Provider::prepare`]). From the record on nothing is undone when
-//! something fails: what there is can be looked into, and the same command goes on.
+//! Predictable failures are caught earlier, in [`Provider::prepare`]. Nothing is rolled back once the nodes are
+//! recorded: the operator can inspect what exists, and running the same command again resumes the work.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,32 +21,32 @@ use crate::failure::Failure;
 use crate::ui::counted;
 use crate::ui::progress::Progress;
 
-/// What was done, and how it ended for each node that was worked on.
+/// The result of provisioning, overall and for each node.
 pub(crate) struct Outcome {
     forest: ForestId,
-    /// The nodes that were worked on.
+    /// The nodes that were to be provisioned.
     pub(crate) nodes: Vec<NodeId>,
-    /// Where they are, as far as that is known.
+    /// The addresses of those nodes, where known.
     pub(crate) addresses: BTreeMap<NodeId, IpAddr>,
-    /// How the waiting for each ended; none where it did not come to that.
+    /// The result of waiting for each node. It is empty if provisioning failed before the wait.
     pub(crate) ends: BTreeMap<NodeId, End>,
-    /// What stopped it.
+    /// The error that aborted provisioning.
     pub(crate) failure: Option<Failure>,
 }
 
-/// How nodes are made.
+/// The inputs for provisioning nodes.
 pub(crate) struct Planting<'a, P: Provider> {
     pub(crate) provider: &'a P,
-    /// What was looked into.
+    /// The result of the provider's preflight checks.
     pub(crate) prepared: &'a P::Prepared,
-    /// What the engines of a new forest are given.
+    /// The launch options for the engines of a new forest.
     pub(crate) brought: &'a Brought,
-    /// So long they may take to be healthy.
+    /// Maximum wait for the nodes to become healthy.
     pub(crate) limit: Duration,
 }
 
 impl<P: Provider> Planting<'_, P> {
-    /// Makes these nodes, which are recorded, and waits for them.
+    /// Provisions the recorded nodes and waits for them to become healthy.
     pub(crate) async fn run(
         &self,
         (mut plan, nodes): (Plan<P::Programs>, Vec<NodeId>),
@@ -82,10 +82,10 @@ impl<P: Provider> Planting<'_, P> {
         })
     }
 
-    /// Those of the forest's other nodes that do not answer: no new one can reach them either.
+    /// Returns the existing nodes that are unreachable. The new nodes are not expected to reach them either.
     async fn away(&self, forest: &ForestId, new: &[NodeId]) -> Result<Vec<NodeId>, Failure> {
         let entries = self.provider.read()?.entries(forest);
-        // Without IPv6 here they are asked in vain, and are not away for that.
+        // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
         let is_asked = |other: &Target| !new.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
         let others = entries.iter().filter_map(Target::of).filter(is_asked).collect();
         let silent = self.provider.http().silent(others).await;
@@ -93,7 +93,8 @@ impl<P: Provider> Planting<'_, P> {
     }
 }
 
-/// How many nodes each of `nodes` is to know, itself among them: what another laptop is still making does not count.
+/// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do
+/// not count.
 fn known<P>(plan: &Plan<P>, nodes: &[NodeId]) -> usize {
     let of_others =
         |node: &&NodeId| !nodes.contains(node) && plan.pending.iter().any(|pending| pending.id() == *node);
@@ -101,12 +102,12 @@ fn known<P>(plan: &Plan<P>, nodes: &[NodeId]) -> usize {
 }
 
 impl Outcome {
-    /// The nodes that became healthy.
+    /// Returns the nodes that became healthy.
     pub(crate) fn ready(&self) -> impl Iterator<Item = &NodeId> {
         self.ends.iter().filter(|(_, end)| **end == End::Ready).map(|(node, _)| node)
     }
 
-    /// What went wrong, and the ways on: `resume` is the command that goes on.
+    /// Returns the error, if any, with the next steps. `resume` is the command that continues the work.
     pub(crate) fn problem(&self, resume: &str) -> Option<Failure> {
         let forest = &self.forest;
         let next = format!("go on with `{resume}`, or `morpheus teardown {forest}`");
@@ -121,7 +122,7 @@ impl Outcome {
         if ill.is_empty() {
             return None;
         }
-        // One that never answered has no logs to be had.
+        // Logs cannot be fetched from a node that never responded.
         let speaks = |end: &End| !matches!(end, End::Ready | End::Late(None, _));
         let look = self.ends.iter().find(|(_, end)| speaks(end));
         let look = look.map(|(node, _)| format!("look into it with `morpheus logs {forest} {node}`; "));

@@ -1,5 +1,5 @@
-//! Asking nodes how they are: the agent's /health and the engine's /varz, of all nodes at once, with short
-//! deadlines. Never through a proxy.
+//! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
+//! short timeouts and never through a proxy.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,32 +19,32 @@ use serde_json::Value;
 use crate::failure::{Failure, chain};
 use crate::forest::inventory::Jsz;
 
-/// Where the nodes that are planted take clients.
+/// The client port of planted nodes.
 const CLIENT_PORT: u16 = 4222;
-/// How long one answer may take in all.
+/// Total timeout for one request.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// How long a node is listened to before it is asked anew.
+/// Maximum duration of one event stream before it is reopened.
 const LISTENING: Duration = Duration::from_hours(1);
-/// An agent that has nothing to tell gives a sign of life three times as often.
+/// Idle timeout of an event stream. An agent sends three keep-alives in this time.
 const SILENCE: Duration = Duration::from_secs(30);
-/// Some address of the internet's: no packet is ever sent to it.
+/// A public IPv6 address for a route lookup. No packet is ever sent to it.
 const FAR_AWAY: &str = "[2a01:4f8::1]:443";
-/// No answer is larger, in bytes.
+/// Maximum size of a response, in bytes.
 const MAX_BODY: usize = 4 << 20;
 
-/// Where a node is asked.
+/// The address and ports at which a node is probed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     pub node: NodeId,
     pub ip: IpAddr,
     pub health_port: u16,
     pub monitor_port: u16,
-    /// The certificates of the forest's authorities, as PEM, where its agent is asked by TLS.
+    /// The forest's CA certificates as PEM, if the agent is probed over TLS.
     pub authority: Option<Arc<str>>,
 }
 
 impl Target {
-    /// Where the node of an entry is asked; `None`: its id or address is none.
+    /// Builds the target for a registry entry. Returns `None` if its ID or address is invalid.
     pub fn of(entry: &Entry) -> Option<Self> {
         Some(Self {
             node: entry.id.parse().ok()?,
@@ -55,75 +55,75 @@ impl Target {
         })
     }
 
-    /// A node with its standard ports.
+    /// Builds a target with the default ports.
     pub fn at(node: NodeId, ip: IpAddr) -> Self {
         Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT, authority: None }
     }
 }
 
-/// An agent's answer.
+/// An agent's `/health` response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Health {
-    /// As it is understood here.
+    /// The parsed report.
     pub report: HealthReport,
-    /// As it came.
+    /// The raw JSON body.
     pub body: Value,
 }
 
-/// What of an engine's /varz is used.
+/// The fields of an engine's `/varz` response that morpheus uses.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Varz {
     pub version: String,
-    /// The address that clients are listened for at.
+    /// The listen address for clients.
     pub host: String,
-    /// The port of clients.
+    /// The client port.
     pub port: u16,
-    /// CPU in percent of one core.
+    /// CPU load, in percent of one core.
     pub cpu: f64,
     /// Resident memory in bytes.
     pub mem: f64,
     pub connections: u64,
-    /// How many messages it has taken in.
+    /// Total number of messages received.
     pub in_msgs: u64,
 }
 
 impl Varz {
-    /// Do clients of other machines get in?
+    /// Returns whether the server accepts clients from other machines.
     fn is_open(&self) -> bool {
         self.host != "localhost" && !self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 }
 
-/// What one node answered.
+/// The result of probing one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Look {
     pub target: Target,
-    /// Its agent, or why that does not answer.
+    /// The agent's response, or the reason that the request failed.
     pub health: Result<Health, String>,
-    /// Its engine, or why that does not answer.
+    /// The engine's response, or the reason that the request failed.
     pub varz: Result<Varz, String>,
 }
 
 impl Look {
-    /// What the node is to NimsForest, as far as its agent tells.
+    /// Returns the node's NimsForest role, as reported by its agent.
     pub fn role(&self) -> Role {
         self.health.as_ref().map_or(Role::None, |health| health.report.role)
     }
 
-    /// Where this machine's clients connect, if they can.
+    /// Returns the client address of the node, if it is reachable from this machine.
     pub fn client(&self) -> Option<SocketAddr> {
         let varz = self.varz.as_ref().ok()?;
         let ip = self.target.ip;
         if self.role() == Role::Active {
-            // NimsForest's own port is another one after each start; its agent forwards from the one that stays.
+            // NimsForest uses a different port after each start, so its agent forwards a fixed port to it.
             return ip.is_loopback().then(|| SocketAddr::new(ip, CLIENT_PORT));
         }
         let is_there = varz.port != 0 && (ip.is_loopback() || varz.is_open());
         is_there.then(|| SocketAddr::new(ip, varz.port))
     }
 
-    /// The load of its engine: as that tells it, or, where its port of monitoring is closed to us, as its agent does.
+    /// Returns the engine's load from `/varz`, or from the agent's report if the monitoring port is not reachable.
     pub fn load(&self) -> Load {
         match &self.varz {
             Ok(varz) => Load {
@@ -136,13 +136,13 @@ impl Look {
     }
 }
 
-/// A change on a node, as its agent tells it; what it says in words is for its own host and its peers.
+/// A state change on a node, as reported by its agent. Only the node's own host and its peers receive the message text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Event {
-    /// RFC 3339.
+    /// The time of the event, in RFC 3339.
     pub time: String,
-    /// A step, or a check.
+    /// The name of the step or check that changed.
     pub step: String,
     pub status: String,
     pub reason: Option<String>,
@@ -154,14 +154,14 @@ struct Told {
     events: Vec<Event>,
 }
 
-/// Server-sent events, whose data is one change each.
+/// A stream of server-sent events, each of which carries one state change.
 pub struct Changes {
     answer: Response,
     rest: Vec<u8>,
 }
 
 impl Changes {
-    /// The next one; `None`: the node has ended, or fallen silent.
+    /// Returns the next event, or `None` if the stream has closed, timed out or exceeded the size limit.
     pub async fn next(&mut self) -> Option<Event> {
         loop {
             while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
@@ -181,27 +181,28 @@ impl Changes {
     }
 }
 
-/// Whom a client of TLS knows: a node at an address, by these authorities.
+/// The cache key of a TLS client: the node, its address and the trusted CA certificates.
 type Known = (NodeId, SocketAddr, Arc<str>);
 
 #[derive(Debug, Clone)]
 pub struct Http {
     plain: Client,
-    /// Each node has a certificate of its own name, wherever it is asked.
+    /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
+    /// address.
     encrypted: Arc<Mutex<Vec<(Known, Client)>>>,
 }
 
 impl Http {
-    /// A client; the TLS provider has to be installed.
+    /// Creates a client. The process-wide TLS provider must already be installed.
     pub fn new() -> Result<Self, Failure> {
-        // Plain HTTP: the system's certificates would be read for nothing.
+        // This client is for plain HTTP, so skip loading the system's certificates.
         let client = client().tls_certs_only([]).build();
         client
             .map(|plain| Self { plain, encrypted: Arc::default() })
             .map_err(|err| Failure::new(Reason::NotSupported, format!("no HTTP client: {}", chain(&err))))
     }
 
-    /// By which client a port of a node is asked, by which URL, and what that is to a person.
+    /// Chooses the HTTP client and the URL for a request to a port of a node.
     fn way(&self, target: &Target, port: u16, path: &str) -> Result<Way, String> {
         let at = SocketAddr::new(target.ip, port);
         let Some(authority) = target.authority.as_ref().filter(|_| port == target.health_port) else {
@@ -223,7 +224,7 @@ impl Http {
         Ok(Way { client, url, shown })
     }
 
-    /// Asks all nodes at once, agent and engine.
+    /// Probes the agents and engines of all nodes concurrently.
     pub async fn look(&self, targets: &[Target]) -> Vec<Look> {
         join_all(targets.iter().map(|target| async {
             let (health, varz) = futures::join!(self.health(target), self.varz(target));
@@ -232,8 +233,8 @@ impl Http {
         .await
     }
 
-    /// Those of them who do not answer at three times: one that is only slow, or goes over to a newer program, has answered by
-    /// then.
+    /// Returns the targets whose agents fail three probes in a row. A node that is only slow or being upgraded responds
+    /// within that time.
     pub async fn silent(&self, mut targets: Vec<Target>) -> Vec<Target> {
         for round in 0..3 {
             if round > 0 && !targets.is_empty() {
@@ -245,14 +246,14 @@ impl Http {
         targets
     }
 
-    /// Asks one agent; another one's answer is none.
+    /// Fetches the health report of one agent.
     ///
     /// # Errors
-    /// In words, with the address.
+    /// Returns a message with the URL if the request fails, the body is invalid, or a different node responds.
     pub async fn health(&self, target: &Target) -> Result<Health, String> {
         let way = self.way(target, target.health_port, "health")?;
         let url = &way.shown;
-        // 503 bears a report too.
+        // A 503 response also contains a report.
         let body: Value = way.get().await?;
         let report =
             HealthReport::deserialize(&body).map_err(|err| format!("{url} is no health report: {err}"))?;
@@ -266,19 +267,19 @@ impl Http {
         self.way(target, target.monitor_port, "varz")?.get().await
     }
 
-    /// What changed on a node lately, the oldest first.
+    /// Fetches the recent events of a node, oldest first.
     ///
     /// # Errors
-    /// In words, with the address.
+    /// Returns a message with the URL if the request fails.
     pub async fn events(&self, target: &Target) -> Result<Vec<Event>, String> {
         let told: Told = self.way(target, target.health_port, "events")?.get().await?;
         Ok(told.events)
     }
 
-    /// What changes on a node from now on.
+    /// Subscribes to the future events of a node.
     ///
     /// # Errors
-    /// In words, with the address.
+    /// Returns a message with the URL if the request fails.
     pub async fn changes(&self, target: &Target) -> Result<Changes, String> {
         let Way { client, url, shown } = self.way(target, target.health_port, "events?follow")?;
         let asked = client.get(&url).timeout(LISTENING).send();
@@ -288,40 +289,43 @@ impl Http {
         Ok(Changes { answer, rest: Vec::new() })
     }
 
-    /// Asks one engine for its streams and their consumers.
+    /// Fetches the streams and consumers of one engine.
     ///
     /// # Errors
-    /// In words, with the address.
+    /// Returns a message with the URL if the request fails.
     pub async fn jsz(&self, target: &Target) -> Result<Jsz, String> {
         let path = "jsz?streams=true&consumers=true&config=true";
         self.way(target, target.monitor_port, path)?.get().await
     }
 
-    /// What a node tells at `path` of one of its ports, as it comes.
+    /// Fetches the raw JSON at `path` from a port of a node.
     ///
     /// # Errors
-    /// In words, with the address.
+    /// Returns a message with the URL if the request fails.
     pub async fn raw(&self, target: &Target, port: u16, path: &str) -> Result<Value, String> {
         self.way(target, port, path)?.get().await
     }
 }
 
 fn client() -> ClientBuilder {
-    // A packet that was lost is sent again after a second.
+    // The connect timeout allows for one lost packet, which is retransmitted after a second.
     Client::builder().no_proxy().connect_timeout(DEADLINE * 3 / 4).timeout(DEADLINE)
 }
 
-/// How something is asked.
+/// A prepared GET request.
 struct Way {
     client: Client,
     url: String,
-    /// The same with the address, for people.
+    /// The URL for messages, which has the IP address instead of the node name.
     shown: String,
 }
 
 impl Way {
-    /// Who takes a connection and is silent may only be slow, or this machine was: he is asked twice. By TLS nobody can tell him
-    /// from one that is dead, for its greeting is part of connecting.
+    /// Sends the request and parses the JSON response.
+    ///
+    /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect
+    /// timeout is retried too: the handshake is part of connecting, so a slow server cannot be distinguished from a
+    /// dead one.
     async fn get<T: for<'de> Deserialize<'de>>(&self) -> Result<T, String> {
         let url = &self.shown;
         let is_slow =
@@ -332,7 +336,7 @@ impl Way {
         }
         let body = answer.map_err(|err| match err.is_timeout() {
             true => format!("{url} does not answer in {} s", DEADLINE.as_secs()),
-            // What lies above the cause repeats the URL.
+            // The outer errors only repeat the URL.
             false => format!("{url} does not answer: {}", innermost(&err)),
         })?;
         if body.len() > MAX_BODY {
@@ -341,7 +345,7 @@ impl Way {
         serde_json::from_slice(&body).map_err(|err| format!("{url} does not answer in JSON: {err}"))
     }
 
-    /// The answer's body, no more of it than can be told to be too much.
+    /// Returns the response body. Reading stops as soon as it exceeds the size limit.
     async fn ask(&self) -> Result<Vec<u8>, reqwest::Error> {
         let asked = Instant::now();
         let sent = self.client.get(&self.url).send().await;
@@ -357,7 +361,7 @@ impl Way {
     }
 }
 
-/// Has this machine a way into the IPv6 internet? Only the routes are looked at.
+/// Returns whether this machine has a route to the IPv6 internet. It sends no packets.
 pub fn has_ipv6() -> bool {
     UdpSocket::bind("[::]:0").is_ok_and(|socket| socket.connect(FAR_AWAY).is_ok())
 }

@@ -1,6 +1,7 @@
-//! What forests ask of whoever has their machines. The flows that are the same for all are generic over it
-//! (`planting`, `upgrade`, `shrink`, `teardown`): which provider it is, only
-//! `crate::provider` knows.
+//! The interface between forest logic and the providers of machines.
+//!
+//! Provisioning, upgrading, shrinking and teardown are generic over it. Only `crate::provider` knows which provider a
+//! forest uses.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -33,38 +34,40 @@ use crate::store::Store;
 use crate::ui::Ui;
 use crate::ui::progress::Progress;
 
-/// A change of the registry; it may be applied more than once.
+/// An edit of the registry. It may be applied more than once, and returns `None` if it changes nothing.
 pub type Edit<'a> = &'a mut dyn FnMut(&Registry) -> Result<Option<Registry>, Failure>;
 
-/// The forests' registry and secrets, through whichever door.
+/// Access to the registry and the forests' secrets, independent of the storage backend.
 pub trait Ledger {
-    /// The registry as it stands.
+    /// Reads the current registry.
     ///
     /// # Errors
-    /// [`Failure`] where it cannot be read.
+    /// Returns a [`Failure`] if the registry cannot be read.
     fn read(&self) -> Result<Registry, Failure>;
 
-    /// Changes the registry.
+    /// Applies an edit to the registry.
     ///
     /// # Errors
-    /// The change's own, or a [`Failure`] that says who or what is in the way.
+    /// Returns the edit's own error, or a [`Failure`] that explains what blocked the update.
     fn update(&self, change: Edit<'_>) -> Result<(), Failure>;
 
-    /// Deletes the secrets of a forest; that there are none is no failure.
+    /// Deletes the secrets of a forest. Missing secrets are not an error.
     ///
     /// # Errors
-    /// [`Failure`]
+    /// Returns a [`Failure`] if a file cannot be deleted.
     fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure>;
 
-    /// Takes those programs away that `forest` had (`files`, on the share) and no forest of `registry` runs. Called under
-    /// the lease: a forest that is just being recorded is seen, or finds them gone.
+    /// Deletes those of the forest's artifacts (`files`) from the share that no forest in `registry` uses.
+    ///
+    /// It is called under the lease, so a forest that is being recorded concurrently is either seen here or finds the
+    /// artifacts already gone.
     fn sweep(&self, registry: &Registry, forest: &ForestId, files: &[Shelved]);
 }
 
-/// Carries out a change of a record; the plan, and the nodes to be worked on.
+/// Applies a change to a forest record, and returns the new record and the nodes to provision.
 ///
 /// # Errors
-/// The change's own, or those of [`Ledger::update`].
+/// Returns the change's own error, or an error of [`Ledger::update`].
 pub fn change<P>(
     ledger: &(impl Ledger + ?Sized),
     change: impl Fn(&Registry) -> Result<Change<P>, Failure>,
@@ -78,64 +81,66 @@ pub fn change<P>(
     done.ok_or_else(|| Failure::new(Reason::RegistryWrite, "the registry was not asked"))
 }
 
-/// Which lines of the logs are wanted.
+/// The selection of log lines to show.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Span {
-    /// Not those that are older.
+    /// The time of the oldest line to include.
     pub(crate) from: Option<Timestamp>,
-    /// Also those that are still to come.
+    /// Whether to keep streaming new lines.
     pub(crate) follow: bool,
-    /// So many of the newest of each node; `None`: as many as are usual.
+    /// Number of newest lines per node. `None` selects the provider's default.
     pub(crate) tail: Option<usize>,
 }
 
-/// How the programs of an upgrade are named.
+/// The paths of the binaries for an upgrade.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Files<'a> {
-    /// forest-agent.
+    /// The new forest-agent binary.
     pub(crate) agent: Option<&'a Path>,
-    /// The engine.
+    /// The new engine binary.
     pub(crate) engine: Option<&'a Path>,
 }
 
-/// Whoever has the machines of a forest's nodes.
+/// A source of machines for a forest's nodes.
 pub(crate) trait Provider: Ledger {
-    /// What nodes run.
+    /// The record of the binaries that the nodes run.
     type Programs: Programs;
-    /// What was looked into before nodes are made.
+    /// The result of the preflight checks that run before nodes are created.
     type Prepared;
-    /// Programs that are to take the place of others.
+    /// The inspected binaries for an upgrade.
     type Newer;
 
-    /// So long new nodes may take to be healthy, if nothing else is said.
+    /// Default wait for new nodes to become healthy.
     const PLANTING: Duration;
-    /// So long one that is restarted may take.
+    /// Default wait for a restarted node to become healthy.
     const RESTART: Duration;
-    /// Does what nodes stored stay after them, if nothing else is said?
+    /// Whether a teardown keeps the nodes' data by default.
     const KEEPS_DATA: bool = false;
 
-    /// How nodes are asked.
+    /// Returns the HTTP client for probing nodes.
     fn http(&self) -> &Http;
 
-    /// Where registry and secrets are.
+    /// Returns the client for the registry and the secrets.
     fn store(&self) -> &Store;
 
-    /// What a person can look at where a new machine stays silent.
+    /// Returns troubleshooting advice for a new machine that does not respond.
     fn hint(ip: IpAddr) -> String;
 
-    /// What an interrupted command leaves of a forest.
+    /// Describes what remains of the forest if the command is interrupted.
     fn rest(forest: &ForestId) -> String;
 
-    /// The command that takes up a planting: this one as it was `typed`, or by no more than these `words`.
+    /// Returns the command that resumes a plant: either the original command line (`typed`), or one built from the
+    /// minimal arguments (`words`).
     fn resume(typed: String, words: &str) -> String;
 
-    /// Keeps the forest for this command, where others could disturb it. `is_new`: it is about to be recorded.
+    /// Locks the forest for this command, if the provider needs a lock. `is_new` means that the forest is not recorded
+    /// yet.
     fn hold(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure>;
 
-    /// Where the nodes of a forest are, and what does not fit together.
+    /// Finds the nodes of a forest, and any missing or leftover resources.
     async fn locate(&self, registry: &Registry, plan: &Plan<Self::Programs>) -> Located;
 
-    /// A command of a node's agent.
+    /// Builds the command that runs forest-agent on a node with the given arguments.
     fn agent(
         &self,
         plan: &Plan<Self::Programs>,
@@ -144,7 +149,7 @@ pub(crate) trait Provider: Ledger {
         words: &[&str],
     ) -> Result<Command, Failure>;
 
-    /// What brings a port of a machine here; `None`: this machine's clients reach it anyway.
+    /// Builds the command that forwards a port from a machine. Returns `None` if local clients can reach it directly.
     fn tunnel(
         &self,
         plan: &Plan<Self::Programs>,
@@ -152,7 +157,7 @@ pub(crate) trait Provider: Ledger {
         forward: &str,
     ) -> Result<Option<Command>, Failure>;
 
-    /// Hands on what agents and engines wrote, until `tell` says that nobody reads any more.
+    /// Passes the log lines of agents and engines to the callback, until it returns `false`.
     async fn logs(
         &self,
         forest: &Forest<'_, Self>,
@@ -163,7 +168,8 @@ pub(crate) trait Provider: Ledger {
     where
         Self: Sized;
 
-    /// Looks whether `more` nodes can be made, and changes nothing. `plan`: the forest is recorded already.
+    /// Checks that `more` nodes can be created, without changing the forest. `plan` is set if the forest is already
+    /// recorded.
     ///
     /// If the nodes need a nats-server and none is found, `downloader` may put one into the user's cache.
     async fn prepare(
@@ -176,10 +182,10 @@ pub(crate) trait Provider: Ledger {
         downloader: ServerDownloader<'_>,
     ) -> Result<Self::Prepared, Failure>;
 
-    /// What a person should know before nodes are made.
+    /// Returns the notes to show the operator before nodes are created.
     fn notes<'a>(&self, prepared: &'a Self::Prepared) -> &'a [String];
 
-    /// What is recorded of a new forest.
+    /// Returns the settings to record for a new forest.
     fn request(
         &self,
         registry: &Registry,
@@ -187,17 +193,17 @@ pub(crate) trait Provider: Ledger {
         prepared: &Self::Prepared,
     ) -> Result<Request<Self::Programs>, Failure>;
 
-    /// Are names and ports of these nodes to be had?
+    /// Checks that the names and ports of these nodes are available.
     async fn is_free(&self, plan: &Plan<Self::Programs>, nodes: &[NodeId]) -> Result<(), Failure>;
 
-    /// Everything that [`Self::provision`] would do, for programs and for people.
+    /// Describes everything that [`Self::provision`] would do, as JSON and as text.
     fn preview(
         &self,
         plan: &Plan<Self::Programs>,
         prepared: &Self::Prepared,
     ) -> Result<Option<(Value, String)>, Failure>;
 
-    /// Makes what is missing of these nodes' machines, and has their agents started.
+    /// Creates whatever is missing of these nodes' machines, and starts their agents.
     async fn provision(
         &self,
         plan: &mut Plan<Self::Programs>,
@@ -207,7 +213,7 @@ pub(crate) trait Provider: Ledger {
         progress: &mut Progress,
     ) -> Result<Vec<Awaited>, Failure>;
 
-    /// Puts right what does not fit together; the members whose machines have to be made or started anew.
+    /// Repairs drift, and returns the members whose machines must be recreated or restarted.
     async fn repair(
         &self,
         forest: &ForestId,
@@ -215,10 +221,10 @@ pub(crate) trait Provider: Ledger {
         ui: &Ui,
     ) -> Result<Vec<NodeId>, Failure>;
 
-    /// Takes the machine of a node away that has left.
+    /// Destroys the machine of a node that has left the forest.
     async fn destroy(&self, plan: &Plan<Self::Programs>, node: &NodeId) -> Result<(), Failure>;
 
-    /// Takes all machines of a forest away; what became of each node.
+    /// Destroys all machines of a forest, and returns the result for each node.
     async fn fell(
         &self,
         registry: &Registry,
@@ -227,10 +233,10 @@ pub(crate) trait Provider: Ledger {
         progress: &mut Progress,
     ) -> Result<Vec<Fate>, Failure>;
 
-    /// Forgets a forest that is gone. It fails where something of its name is left that is somebody else's.
+    /// Cleans up after a forest has been torn down. Fails if resources with its name remain that have another owner.
     async fn forget(&self, plan: &Plan<Self::Programs>) -> Result<(), Failure>;
 
-    /// Gives variables to the engines of a forest; how they take them over.
+    /// Sets environment variables for the forest's engines, and returns a message that explains when they take effect.
     async fn endow(
         &self,
         plan: &Plan<Self::Programs>,
@@ -238,7 +244,7 @@ pub(crate) trait Provider: Ledger {
         progress: &mut Progress,
     ) -> Result<String, Failure>;
 
-    /// Looks into the programs that nodes are to go over to.
+    /// Inspects and validates the binaries for an upgrade.
     async fn newer(&self, plan: &Plan<Self::Programs>, files: Files<'_>) -> Result<Self::Newer, Failure>;
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.
@@ -256,7 +262,7 @@ pub(crate) trait Provider: Ledger {
     where
         Self: Sized;
 
-    /// Has a node go over to them. `plan` has them already.
+    /// Upgrades one node to the new binaries, which the forest's record already lists.
     async fn go_over(
         &self,
         forest: &Forest<'_, Self>,
@@ -268,15 +274,16 @@ pub(crate) trait Provider: Ledger {
     where
         Self: Sized;
 
-    /// What stands and costs money; `None`: nothing does, or nobody tells.
+    /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
     async fn bill(&self) -> Option<Bill> {
         None
     }
 
-    /// Gives a node a new account by which it opens the directory in which its forest is recorded; the old one ends.
+    /// Gives a node a new account for the share, and revokes the old one.
     ///
     /// # Errors
-    /// `not_supported` where nodes have none. One that fails leaves the node with an account that works.
+    /// Fails with `not_supported` if the provider does not manage share accounts. After any failure the node still has
+    /// a working account.
     async fn renew_account(
         &self,
         forest: &Forest<'_, Self>,
@@ -291,38 +298,39 @@ pub(crate) trait Provider: Ledger {
     }
 }
 
-/// How machines are taken away that are somebody's own.
+/// Teardown options for machines that the operator owns.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Taking {
-    /// With what their nodes stored.
+    /// Whether to delete the nodes' data too.
     pub(crate) data: bool,
-    /// Also where they are not reached.
+    /// Whether to abandon machines that are unreachable.
     pub(crate) force: bool,
 }
 
-/// How a server is restarted.
+/// Options for restarting a server during an upgrade.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Restart {
-    /// So long it may take.
+    /// Maximum wait for the restart.
     pub(crate) limit: Duration,
-    /// May it be an older one?
+    /// Whether an older server version is allowed.
     pub(crate) downgrade: bool,
 }
 
-/// Where the nodes of a forest are, and what does not fit together.
+/// The located nodes of a forest, and any missing or leftover resources.
 #[derive(Debug)]
 pub(crate) struct Located {
-    /// Where they are asked.
+    /// The nodes that can be probed.
     pub(crate) targets: Vec<Target>,
-    /// Those that cannot be asked.
+    /// Nodes without a known address.
     pub(crate) absent: Vec<Absent>,
-    /// What is there and belongs to no node.
+    /// Leftover resources that belong to no node.
     pub(crate) orphans: Vec<Orphan>,
-    /// Their machines, or why nobody tells of them.
+    /// The nodes' machines, or the reason that the provider could not list them.
     pub(crate) hosts: Result<Hosts, Failure>,
 }
 
-/// Those that serve TLS are asked so, wherever somebody could listen or answer in between.
+/// Sets the forest's CA on the non-loopback targets that serve HTTPS, because their traffic could be intercepted. If
+/// the CA cannot be read, they are probed unencrypted.
 fn know(store: &Store, registry: &Registry, forest: &ForestId, targets: &mut [Target]) {
     let entries = registry.entries(forest);
     let serves = |target: &Target| {
@@ -340,7 +348,7 @@ fn know(store: &Store, registry: &Registry, forest: &ForestId, targets: &mut [Ta
     }
 }
 
-/// A forest whose nodes were looked for.
+/// A forest together with its provider and its located nodes.
 pub(crate) struct Forest<'a, P: Provider> {
     pub(crate) provider: &'a P,
     pub(crate) plan: Plan<P::Programs>,
@@ -348,22 +356,22 @@ pub(crate) struct Forest<'a, P: Provider> {
 }
 
 impl<'a, P: Provider> Forest<'a, P> {
-    /// Looks for them.
+    /// Locates the nodes of a forest.
     pub(crate) async fn locate(provider: &'a P, registry: &Registry, plan: Plan<P::Programs>) -> Self {
         let mut nodes = provider.locate(registry, &plan).await;
         know(provider.store(), registry, &plan.id, &mut nodes.targets);
         Self { provider, plan, nodes }
     }
 
-    /// How it is waited for.
+    /// Returns a waiter for this forest's nodes with the given timeout.
     pub(crate) fn patience(&self, limit: Duration) -> Patience<'a> {
         Patience { http: self.provider.http(), limit, hint: P::hint }
     }
 
-    /// Where one node is asked.
+    /// Returns the probe target of one node.
     ///
     /// # Errors
-    /// [`Failure`] where there is no such node, or no address of it.
+    /// Returns a [`Failure`] if the node does not exist or has no known address.
     pub(crate) fn one(&self, name: &str) -> Result<Target, Failure> {
         let Located { targets, absent, .. } = &self.nodes;
         if let Some(target) = targets.iter().find(|target| target.node.as_str() == name) {
@@ -378,10 +386,10 @@ impl<'a, P: Provider> Forest<'a, P> {
         Err(Failure::unknown(Reason::NodeUnknown, name, &known))
     }
 
-    /// Where all are asked.
+    /// Returns the probe targets of all nodes.
     ///
     /// # Errors
-    /// [`Failure`] naming one of which no address is known.
+    /// Returns a [`Failure`] that names the first node without a known address.
     pub(crate) fn all(&self) -> Result<&[Target], Failure> {
         match self.nodes.absent.first() {
             None => Ok(&self.nodes.targets),
@@ -392,10 +400,10 @@ impl<'a, P: Provider> Forest<'a, P> {
         }
     }
 
-    /// The machine of a node.
+    /// Returns the machine of a node.
     ///
     /// # Errors
-    /// [`Failure`] where it has none, or nobody tells.
+    /// Returns a [`Failure`] if the node has no machine, or the provider could not list the machines.
     pub(crate) fn host(&self, node: &NodeId) -> Result<Host, Failure> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
@@ -407,10 +415,10 @@ impl<'a, P: Provider> Forest<'a, P> {
         })
     }
 
-    /// Runs a command of a node's agent; its JSON. Progress is shown for the node `of`.
+    /// Runs an agent command on `node` and returns its JSON result. Progress is shown under the node `of`.
     ///
     /// # Errors
-    /// [`Failure`] with the agent's own reason and words, or where it cannot be run.
+    /// Returns a [`Failure`] with the agent's own reason and message, or if the command cannot be run.
     pub(crate) async fn exec(
         &self,
         node: &NodeId,
@@ -422,10 +430,10 @@ impl<'a, P: Provider> Forest<'a, P> {
         agent::run(command, words, None, of.as_str(), progress).await
     }
 
-    /// The same, with something on its standard input.
+    /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.
     ///
     /// # Errors
-    /// As [`Self::exec`].
+    /// Fails in the same cases as [`Self::exec`].
     pub(crate) async fn tell(
         &self,
         node: &NodeId,

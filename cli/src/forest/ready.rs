@@ -1,4 +1,4 @@
-//! Waiting for nodes to be healthy: what each is at, how long it stands there, and why.
+//! Waits for nodes to become healthy, and reports each node's stage, how long it has been there, and why.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,34 +17,34 @@ use super::probe::{Http, Target};
 use crate::failure::Failure;
 use crate::ui::progress::Progress;
 
-/// So long a machine may take to come up before its silence is worth a word.
+/// Time that a booting machine may be unreachable before the progress line shows the wait.
 const BOOT: Duration = Duration::from_secs(90);
-/// So long a node may stand at one thing before that is worth a word.
+/// Time that a node may stay in one stage before the progress line shows the details and the wait.
 const STILL: Duration = Duration::from_secs(30);
-/// How much of an agent's log is looked through for its last words, in bytes.
+/// Number of trailing bytes of an agent's log that are searched for its last line.
 const TAIL: usize = 4096;
 
-/// One node that is waited for.
+/// A node that is being waited for.
 #[derive(Debug)]
 pub struct Awaited {
     pub target: Target,
-    /// Its agent, where this process started it, and that one's log.
+    /// The agent process and the path of its log, if this process started the agent.
     pub agent: Option<(Child, PathBuf)>,
 }
 
-/// How the waiting for one node ended.
+/// The result of waiting for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// Healthy.
+    /// The node is healthy.
     Ready,
-    /// The agent ended: how, and its last words.
+    /// The agent exited. The text has its exit status and its last log line.
     Exited(String),
-    /// Not healthy in time: the status it has, if it answers, and why.
+    /// The node was not healthy in time. The fields are its status, if it responds, and the reason.
     Late(Option<Status>, String),
 }
 
 impl End {
-    /// The word for JSON and people.
+    /// Returns the status name for JSON and text output.
     pub fn word(&self) -> &'static str {
         match self {
             Self::Ready | Self::Late(Some(Status::Pass), _) => "pass",
@@ -55,7 +55,7 @@ impl End {
         }
     }
 
-    /// What is wrong.
+    /// Returns the reason that the node is not ready.
     pub fn why(&self) -> Option<&str> {
         match self {
             Self::Ready => None,
@@ -64,25 +64,25 @@ impl End {
     }
 }
 
-/// Who waits, and how long.
+/// A waiter that polls nodes until they are healthy or a timeout expires.
 #[derive(Clone, Copy)]
 pub struct Patience<'a> {
     pub http: &'a Http,
-    /// At most.
+    /// The maximum wait.
     pub limit: Duration,
-    /// What a person can look at where a machine stays silent.
+    /// Returns troubleshooting advice for a machine that does not respond.
     pub hint: fn(IpAddr) -> String,
 }
 
-/// What a node was last seen at, and since when.
+/// A node's last observed stage, and when it entered that stage.
 struct Standing {
     what: String,
     since: Instant,
 }
 
 impl Patience<'_> {
-    /// Waits until all nodes are healthy at once, and what is `due` of them is so, but for those whose agent has ended.
-    /// How it ended for each is shown too.
+    /// Waits until all nodes meet the readiness conditions at the same time, except those whose agent has exited. Shows
+    /// and returns the result for each node.
     pub async fn wait(
         &self,
         mut nodes: Vec<Awaited>,
@@ -96,10 +96,10 @@ impl Patience<'_> {
         ends
     }
 
-    /// Waits until every node of a forest passes, all at once.
+    /// Waits until all nodes of a forest are healthy at the same time.
     ///
     /// # Errors
-    /// [`Failure`] naming those that do not.
+    /// Returns a [`Failure`] that names the nodes that were not healthy in time.
     pub async fn healthy(
         &self,
         forest: &ForestId,
@@ -109,7 +109,7 @@ impl Patience<'_> {
         let due = Due { peers: targets.len().saturating_sub(1), ..Due::default() };
         let awaited = |target: &Target| Awaited { target: target.clone(), agent: None };
         let mut nodes: Vec<Awaited> = targets.iter().map(awaited).collect();
-        // A report of before is no report of now.
+        // Check twice, because the first report may be stale.
         for _ in 0..2 {
             let ends = self.look(&mut nodes, &due, progress).await;
             let why = |(node, end): (&NodeId, &End)| Some(format!("{node}: {}", end.why()?));
@@ -123,7 +123,8 @@ impl Patience<'_> {
         Ok(())
     }
 
-    /// Waits until the servers of all these nodes serve, whatever else is wrong with them. Those that do not, and why.
+    /// Waits until the NATS servers of these nodes respond, ignoring all other checks. Returns the nodes that did not
+    /// in time, with the reasons.
     pub async fn serving(&self, targets: &[Target]) -> Vec<(NodeId, String)> {
         let until = Instant::now() + self.limit;
         loop {
@@ -192,13 +193,13 @@ impl Patience<'_> {
     }
 }
 
-/// Between two looks at all nodes.
+/// Returns the poll interval, which is shorter if all nodes are local.
 fn pause<'a>(targets: impl IntoIterator<Item = &'a Target>) -> Duration {
     let is_here = targets.into_iter().all(|target| target.ip.is_loopback());
     Duration::from_millis(if is_here { 50 } else { 700 })
 }
 
-/// What a node is at, in words that change only when something does.
+/// Describes a node's stage. The text changes only when the node's state does.
 fn at(target: &Target, answer: &Result<HealthReport, String>, due: &Due) -> String {
     match answer {
         Err(_) if target.ip.is_loopback() => "starting the agent".to_owned(),
@@ -207,7 +208,7 @@ fn at(target: &Target, answer: &Result<HealthReport, String>, due: &Due) -> Stri
     }
 }
 
-/// The same for a person who waits: what every start goes through is no complaint yet.
+/// Returns the progress line for a node. Normal startup states get a short message until they last too long.
 fn line(answer: &Result<HealthReport, String>, what: &str, still: Duration) -> String {
     let patience = if answer.is_err() { BOOT } else { STILL };
     if still < patience {
@@ -217,7 +218,7 @@ fn line(answer: &Result<HealthReport, String>, what: &str, still: Duration) -> S
     format!("{what} (for {})", minutes(still))
 }
 
-/// How an agent ended, if it did, and the last line of its log.
+/// Returns the exit status and the last log line of an agent that has exited.
 fn ended((agent, log): &mut (Child, PathBuf)) -> Option<String> {
     let status = agent.try_wait().ok()??;
     Some(format!("its agent ended with {status}: {}", last_words(log)))
@@ -230,7 +231,7 @@ fn last_words(log: &Path) -> String {
     last.map_or_else(|| format!("it wrote nothing to {}", log.display()), str::to_owned)
 }
 
-/// `None`: its server serves.
+/// Returns the reason that a node's server is unavailable, or `None` if it responds.
 fn why_away(answer: &Result<HealthReport, String>) -> Option<String> {
     match answer {
         Ok(report) => {
@@ -241,7 +242,7 @@ fn why_away(answer: &Result<HealthReport, String>) -> Option<String> {
     }
 }
 
-/// Half minutes: a line that changes every second is not read.
+/// Formats a duration coarsely, because a line that changes every second is hard to read.
 fn minutes(time: Duration) -> String {
     match time.as_secs() / 30 {
         0 => "some seconds".to_owned(),
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_is_told_in_few_words() {
+    fn wait_durations_are_formatted_coarsely() {
         let told = [0, 29, 30, 60, 119, 120, 601].map(|seconds| minutes(Duration::from_secs(seconds)));
         assert_eq!(
             told,
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_with_its_time_once_a_boot_should_be_over() {
+    fn unreachable_node_shows_the_wait_only_after_the_boot_allowance() {
         let silent: Result<HealthReport, String> = Err("nobody".to_owned());
         let target = Target::at("a-1".parse().unwrap(), "::9".parse().unwrap());
         let what = at(&target, &silent, &Due::default());

@@ -1,14 +1,14 @@
-//! What is wanted of a forest, as its record in the registry says: the same for all, whoever has their machines. The
-//! changes to it are pure (`change`).
+//! The forest record: the desired state of a forest in the registry, which has the same form for all providers. The
+//! changes to it are pure functions in `change`.
 //!
 //! ```text
 //!   (none) ──plant──► planting ──settle──► active ──grow──► active, some pending ──settle──► active
 //!                         └──────────────────┴── bury ──► removing ──clear, remove──► (none)
 //! ```
 //!
-//! Members are added before their machines are made, and are pending until they were seen healthy once. A pending one
-//! bears who is at work on it: of two laptops that grow a forest at the same moment each adds its own, and what one
-//! has left behind is taken up by the next.
+//! Members are recorded before their machines are created, and stay pending until they have been seen healthy once. A
+//! pending member records which command is creating it. Two operators who grow a forest at the same time therefore each
+//! add their own nodes, and the next command resumes any nodes that were abandoned.
 
 mod change;
 #[cfg(test)]
@@ -36,31 +36,31 @@ pub use change::{
     Change, Request, adopt, bury, clear, drop_entries, endow, equip, grow, plant, renew, settle, shrink,
 };
 
-/// No command works on a node for longer; whoever says so is gone.
+/// Age after which a pending node counts as abandoned. No command works on a node for longer.
 const LONGEST: SignedDuration = SignedDuration::from_hours(2);
 
-/// The programs of a forest's nodes, in the words of whoever has their machines.
+/// The provider-specific record of the binaries that a forest's nodes run.
 pub trait Programs: Clone + PartialEq + Serialize + DeserializeOwned {
-    /// What is recorded of a planting that goes on, with `wished` ones at hand.
+    /// Chooses between the recorded binaries and the requested ones when a plant is resumed.
     fn or(self, wished: &Self) -> Self {
         wished.clone()
     }
 
-    /// Every node can write the record: without names that lead elsewhere.
+    /// Discards unsafe file names, because every node can write the record.
     fn sound(self) -> Self {
         self
     }
 
-    /// Those on the share.
+    /// Returns the binaries that are stored on the share.
     fn files(&self) -> Vec<Shelved> {
         Vec::new()
     }
 
-    /// What bears the NATS server, as far as that is known.
+    /// Returns the kind of engine, if it is known.
     fn engine(&self) -> Option<EngineKind>;
 }
 
-/// What is wanted of a forest: the part of its record that is ours.
+/// The desired state of a forest: the part of its record that morpheus owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan<P> {
     #[serde(skip_serializing)]
@@ -68,32 +68,32 @@ pub struct Plan<P> {
     #[serde(default)]
     pub provider: String,
     pub status: Status,
-    /// Which planting, where another registry may have a forest of the same name.
+    /// A unique ID of this forest instance, because another registry may have a forest with the same name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub planting: String,
-    /// The number of the next node; never lowered.
+    /// The number of the next node. It never decreases.
     pub next_node: u64,
-    /// Its addresses, where it is on this machine.
+    /// The loopback network of a local forest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<Network>,
     pub members: Vec<NodeId>,
-    /// Those that were not yet seen healthy.
+    /// Members that have not been seen healthy yet.
     #[serde(default)]
     pub pending: Vec<Pending>,
     pub programs: P,
-    /// The node that is being given these programs; `None`: all have them.
+    /// The node that is currently being upgraded. It is `None` when no upgrade is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrading: Option<NodeId>,
-    /// Programs that some of its nodes may run still, while others are given newer ones.
+    /// Previous binaries that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older: Vec<Shelved>,
-    /// Who may ask its engines how they are.
+    /// The access policy for the engines' monitoring port.
     #[serde(default, skip_serializing_if = "is_open")]
     pub monitoring: Monitoring,
-    /// What its engines are given.
+    /// The launch options of the engines.
     #[serde(default, skip_serializing_if = "Gifts::is_none")]
     pub gifts: Gifts,
-    /// When nodes were added last.
+    /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
 }
@@ -103,30 +103,30 @@ fn is_open(monitoring: &Monitoring) -> bool {
     *monitoring == Monitoring::Open
 }
 
-/// How far a forest is.
+/// The lifecycle status of a forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// Not yet seen healthy.
+    /// The forest has not been seen healthy yet.
     Planting,
-    /// Planted.
+    /// The forest is planted.
     Active,
-    /// Being torn down.
+    /// The forest is being torn down.
     Removing,
 }
 
-/// A node that is being made.
+/// A node that is being created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Pending {
-    /// On this machine, where one command at a time works on a forest.
+    /// A local node. It needs no owner, because only one command at a time works on a local forest.
     Here(NodeId),
-    /// From any laptop.
+    /// A remote node, which any operator's machine may be creating.
     By {
         id: NodeId,
-        /// Since when, RFC 3339.
+        /// The time at which the work began, in RFC 3339.
         since: String,
-        /// Who is at work on it.
+        /// The process that is creating the node.
         by: Owner,
     },
 }
@@ -138,7 +138,7 @@ impl Pending {
         }
     }
 
-    /// Is nobody at work on it any more, as far as `worker` can tell?
+    /// Returns whether the node's creation has been abandoned, as far as `worker` can determine.
     fn is_left(&self, worker: &Worker) -> bool {
         let Self::By { since, by, .. } = self else { return true };
         let since: Option<Timestamp> = since.parse().ok();
@@ -147,7 +147,7 @@ impl Pending {
     }
 }
 
-/// Who changes the record, and when.
+/// The process that changes a record, and the time of the change.
 #[derive(Debug, Clone)]
 pub struct Worker {
     pub owner: Owner,
@@ -155,18 +155,18 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// This process, now.
+    /// Returns this process with the current time.
     pub fn current() -> Self {
         Self { owner: Owner::current("morpheus"), now: Timestamp::now() }
     }
 }
 
 impl<P: Programs> Plan<P> {
-    /// The plan of the forest, if such programs are recorded for it. Who has left, perhaps by a command on the node
-    /// itself, is no member, whatever the record says still.
+    /// Returns the forest's record, if it exists and has this provider's format. Nodes with a tombstone are removed
+    /// from the members, because a node can leave through its own agent without updating the record.
     pub fn find(registry: &Registry, forest: &ForestId) -> Option<Self> {
         let mut plan = Self::recorded(registry, forest)?;
-        // Of a forest that is torn down nobody is in any more, and its members are those to be told of.
+        // During a teardown every member has a tombstone, but the members are still needed for the report.
         if plan.status != Status::Removing {
             let is_in = |node: &NodeId| registry.tombstone(forest, node).is_none();
             plan.members.retain(is_in);
@@ -175,10 +175,10 @@ impl<P: Programs> Plan<P> {
         Some(plan)
     }
 
-    /// The same of a forest that is not being torn down.
+    /// Returns the record of a forest that is not being torn down.
     ///
     /// # Errors
-    /// [`Failure`] where the forest is gone or half torn down.
+    /// Returns a [`Failure`] if the forest does not exist or is partly torn down.
     pub fn live(registry: &Registry, forest: &ForestId) -> Result<Self, Failure> {
         match Self::find(registry, forest) {
             Some(plan) if plan.status != Status::Removing => Ok(plan),
@@ -187,24 +187,25 @@ impl<P: Programs> Plan<P> {
         }
     }
 
-    /// The plans of all forests that run such programs.
+    /// Returns the records of all forests that have this provider's format.
     pub fn all(registry: &Registry) -> impl Iterator<Item = Self> {
         let forests = registry.forest_names().into_iter().filter_map(|name| name.parse::<ForestId>().ok());
         forests.filter_map(|forest| Self::find(registry, &forest))
     }
 
-    /// The same as [`Self::find`], with members who have left.
+    /// Like [`Self::find`], but keeps the members that have left.
     fn recorded(registry: &Registry, forest: &ForestId) -> Option<Self> {
         let mut record = registry.forest(forest)?.clone();
         record.insert("id".to_owned(), forest.as_str().into());
-        // On this machine members stand there with their addresses, which follow from their numbers.
+        // Local members are stored as objects with an address. Only the ID is needed, because the address follows from
+        // it.
         for member in record.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(id) = member.get("id").cloned() {
                 *member = id;
             }
         }
         let mut plan = Self::deserialize(Value::Object(record)).ok()?;
-        // Every node can write this: names that lead elsewhere are none.
+        // Every node can write the record, so reject names that are unsafe in a path or a command.
         if plan.network.is_none() && !is_name(&plan.planting) {
             return None;
         }
@@ -214,7 +215,7 @@ impl<P: Programs> Plan<P> {
         Some(plan)
     }
 
-    /// Its programs on the share, each once.
+    /// Returns the forest's artifacts on the share, without duplicates.
     pub fn files(&self) -> Vec<Shelved> {
         if self.network.is_some() {
             return Vec::new();
@@ -227,17 +228,17 @@ impl<P: Programs> Plan<P> {
         files
     }
 
-    /// The address of a node, where the forest is on this machine.
+    /// Returns the loopback address of a node in a local forest.
     pub fn address(&self, node: &NodeId) -> Option<Ipv4Addr> {
         self.network?.address(number(node.as_str())?)
     }
 
-    /// Is somebody at work on this node?
+    /// Returns whether a command is still creating this node.
     pub fn in_work(&self, node: &NodeId, worker: &Worker) -> bool {
         self.pending.iter().any(|pending| pending.id() == node && !pending.is_left(worker))
     }
 
-    /// `worker` is at work on this node from now on.
+    /// Returns the pending entry that assigns this node to `worker`.
     fn takes(&self, id: NodeId, worker: &Worker) -> Pending {
         match self.network {
             Some(_) => Pending::Here(id),
@@ -245,7 +246,7 @@ impl<P: Programs> Plan<P> {
         }
     }
 
-    /// Adds `count` members that `worker` makes; their ids.
+    /// Adds `count` pending members that are assigned to `worker`, and returns their IDs.
     fn add(&mut self, count: usize, worker: &Worker) -> Result<Vec<NodeId>, Failure> {
         let mut added = Vec::new();
         for _ in 0..count {
@@ -274,7 +275,7 @@ impl<P: Programs> Plan<P> {
             let member = |id: &NodeId| json!({"id": id, "ip": self.address(id)});
             own.insert("members".to_owned(), self.members.iter().map(member).collect());
         }
-        // Written only where there are some.
+        // These keys are omitted when empty, so their old values must be removed.
         for key in ["upgrading", "older"].into_iter().filter(|key| !own.contains_key(*key)) {
             record.shift_remove(key);
         }
@@ -282,19 +283,19 @@ impl<P: Programs> Plan<P> {
     }
 }
 
-/// Those who have left a forest, and may have a machine still.
+/// Returns the nodes that have left a forest. Their machines may still exist.
 pub fn left(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
     let removed = registry.forest(forest).and_then(|record| record.get("removed")?.as_object());
     let ids = removed.into_iter().flatten().filter_map(|(id, _)| id.parse().ok());
     ids.filter(|id| registry.tombstone(forest, id).is_some()).collect()
 }
 
-/// The number at the end of a node's name, which is given once.
+/// Returns the number at the end of a node's name. Numbers are never reused.
 pub fn number(node: &str) -> Option<u64> {
     node.rsplit('-').next()?.parse().ok()
 }
 
-/// The word for a number of nodes.
+/// Returns the size name for a number of nodes.
 pub fn size(count: u8) -> &'static str {
     match count {
         1 => "small",

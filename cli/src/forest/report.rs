@@ -1,5 +1,5 @@
-//! What the commands report: the JSON shapes, which are a contract (docs/schemas), and the pure functions from
-//! the nodes' answers to them.
+//! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
+//! public contract, described in `docs/schemas`.
 
 use forest_core::health::{Status, verdict};
 use forest_core::id::ForestId;
@@ -15,35 +15,35 @@ use super::teardown::Fate;
 use crate::failure::Failure;
 use crate::ui::table::table;
 
-/// One forest of `list`.
+/// One forest in the output of `list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Listed {
     pub forest_id: String,
-    /// Where its machines come from.
+    /// The provider of its machines.
     pub provider: Option<String>,
     pub location: Option<String>,
-    /// `small`, `medium`, `large` or `custom`, as planted.
+    /// The size at planting: `small`, `medium`, `large` or `custom`.
     pub size: Option<String>,
     pub status: Option<String>,
-    /// RFC 3339.
+    /// The creation time, in RFC 3339.
     pub created_at: Option<String>,
     pub nodes: usize,
-    /// How many of them run an agent; `None` where it is on other machines.
+    /// Number of nodes with a running agent. It is `None` for a remote forest.
     pub running: Option<usize>,
 }
 
-/// `status`
+/// The output of `status`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct StatusReport {
     pub forest_id: String,
-    /// See [`verdict`].
+    /// The overall health, as computed by [`verdict`].
     pub status: Status,
-    /// Where its machines come from.
+    /// The provider of its machines.
     pub provider: String,
-    /// Where clients connect, of the engines that answer.
+    /// The client URLs of the engines that are reachable from this machine.
     pub client_urls: Vec<String>,
     pub nodes: Vec<NodeStatus>,
-    /// What is there and belongs to no node.
+    /// Leftover resources that belong to no node.
     pub orphans: Vec<Orphan>,
 }
 
@@ -51,91 +51,91 @@ pub struct StatusReport {
 pub struct NodeStatus {
     pub node_id: String,
     pub ip: String,
-    /// Does its agent answer?
+    /// Whether its agent responds.
     pub reachable: bool,
-    /// The body of its /health.
+    /// The body of its `/health` response.
     pub health: Option<Value>,
     pub error: Option<String>,
 }
 
-/// Something that is left over.
+/// A leftover resource that belongs to no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Orphan {
-    /// `entry`, `directory` or `server`.
+    /// The kind of resource: `entry`, `directory` or `server`.
     pub kind: &'static str,
     pub id: String,
 }
 
-/// `grow`
+/// The output of `grow`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct GrowReport {
     pub forest_id: String,
     pub total_nodes: usize,
-    /// How many of their agents answer.
+    /// Number of nodes whose agent responds.
     pub reachable_nodes: usize,
-    /// Client connections of all engines that answer.
+    /// Total client connections of the engines that reported their load.
     pub total_connections: u64,
-    /// Average over the engines that answer, in percent of one core.
+    /// Average CPU load of those engines, in percent of one core.
     pub avg_cpu_percent: f64,
-    /// Average over the engines that answer.
+    /// Average resident memory of those engines, in MiB.
     pub avg_mem_mb: f64,
-    /// Is the average CPU above the threshold?
+    /// Whether the average CPU load is above the threshold.
     pub cpu_high: bool,
-    /// In percent.
+    /// The CPU threshold, in percent.
     pub threshold: f64,
     pub nodes: Vec<NodeLoad>,
     pub added: Vec<String>,
-    /// What speaks for and against one more node, and what is not well: sentences.
+    /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
-    /// `{"reason","message"}`, where what was asked for was not done.
+    /// An object with `reason` and `message`, if the requested action failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<Value>,
-    /// Which nodes are not well, and why: part of the reasons.
+    /// Descriptions of the unhealthy nodes, which are included in the reasons.
     #[serde(skip)]
     ill: Vec<String>,
 }
 
-/// One node of `grow`.
+/// One node in the output of `grow`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct NodeLoad {
     pub node_id: String,
     pub ip: String,
-    /// Does its agent answer?
+    /// Whether its agent responds.
     pub reachable: bool,
-    /// In percent of one core.
+    /// CPU load of the engine, in percent of one core.
     pub cpu_percent: Option<f64>,
-    /// Resident memory of the engine.
+    /// Resident memory of the engine, in MiB.
     pub mem_mb: Option<f64>,
-    /// Client connections.
+    /// Number of client connections.
     pub connections: Option<u64>,
-    /// What the agent says.
+    /// The health status that the agent reports.
     pub health: Option<Status>,
     pub error: Option<String>,
 }
 
-/// What to type where a node does not answer.
+/// Returns the suggested commands for an unreachable node.
 pub fn revival(forest: &str, node: &str) -> String {
     format!(
         "morpheus grow {forest} --repair, or, where it is gone for good, morpheus shrink {forest} {node} --force"
     )
 }
 
-/// `plant`, `shrink` and `teardown`
+/// The output of commands that act on nodes, such as `plant`, `shrink` and `teardown`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ActionReport {
     pub forest_id: String,
     pub action: &'static str,
-    /// The nodes it was about.
+    /// The affected nodes.
     pub nodes: Vec<NodeAction>,
-    /// `{"reason","message"}`, or null.
+    /// An object with `reason` and `message`, or null on success.
     pub error: Option<Value>,
-    /// Of a dry run on a provider: which machines, at what price, and what they are told.
+    /// The machines, prices and user data that a dry run on a cloud provider would use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plan: Option<Value>,
-    /// Of a shrinking: streams that were destroyed by force, or that nobody leads since.
+    /// Streams that a forced shrink destroyed or left without a leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
-    /// What stands at the provider now.
+    /// The current cost of the resources at the provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bill: Option<Bill>,
 }
@@ -144,12 +144,12 @@ pub struct ActionReport {
 pub struct NodeAction {
     pub node_id: String,
     pub ip: String,
-    /// What became of it.
+    /// The result for this node.
     pub status: String,
 }
 
 impl ActionReport {
-    /// What was done with these nodes, and what went wrong.
+    /// Creates a report from the nodes' results and the overall error.
     pub fn new(
         forest: &ForestId,
         action: &'static str,
@@ -160,7 +160,7 @@ impl ActionReport {
         Self { forest_id: forest.to_string(), action, nodes, error, plan: None, lost: Vec::new(), bill: None }
     }
 
-    /// The same with what stands at the provider now, which `text` tells too.
+    /// Adds the current cost to the report, and appends its summary to `text`.
     pub fn billed(mut self, bill: Option<Bill>, text: &mut String) -> Self {
         if let Some(line) = bill.as_ref().and_then(Bill::in_words) {
             text.push('\n');
@@ -170,7 +170,7 @@ impl ActionReport {
         self
     }
 
-    /// Its nodes, for people.
+    /// Renders the nodes as a text table.
     pub fn table(&self) -> String {
         let rows =
             self.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), node.status.clone()]);
@@ -178,7 +178,7 @@ impl ActionReport {
     }
 }
 
-/// Nodes that were worked on, in the word `well` or as failed.
+/// Converts per-node results to report entries. A success gets the status `well`, and an error gets "failed".
 pub fn actions(fates: &[Fate], well: &str) -> Vec<NodeAction> {
     let action = |(node, ip, end): &Fate| NodeAction {
         node_id: node.to_string(),
@@ -188,12 +188,12 @@ pub fn actions(fates: &[Fate], well: &str) -> Vec<NodeAction> {
     fates.iter().map(action).collect()
 }
 
-/// What the agents said, as [`verdict`] takes it.
+/// Returns the status of each agent in the form that [`verdict`] takes. An unreachable agent is `None`.
 pub fn statuses(looks: &[Look]) -> Vec<Option<Status>> {
     looks.iter().map(|look| look.health.as_ref().ok().map(|health| health.report.status)).collect()
 }
 
-/// `status` from the nodes' answers.
+/// Builds the `status` report from probe results.
 pub fn status(forest: &str, provider: &str, looks: &[Look], orphans: Vec<Orphan>) -> StatusReport {
     let node = |look: &Look| NodeStatus {
         node_id: look.target.node.to_string(),
@@ -212,12 +212,12 @@ pub fn status(forest: &str, provider: &str, looks: &[Look], orphans: Vec<Orphan>
     }
 }
 
-/// Where clients connect, of the engines that answer and let this machine in.
+/// Returns the client URLs of the engines that respond and accept clients from this machine.
 pub fn client_urls(looks: &[Look]) -> Vec<String> {
     looks.iter().filter_map(Look::client).map(|address| format!("nats://{address}")).collect()
 }
 
-/// `grow` from the nodes' answers; nothing added yet.
+/// Builds the `grow` report from probe results, with no added nodes.
 pub fn grow(forest: &str, looks: &[Look], threshold: f64) -> GrowReport {
     let loads: Vec<_> = looks.iter().map(Look::load).collect();
     let average = |values: Vec<f64>| match values.len() {
@@ -245,7 +245,7 @@ pub fn grow(forest: &str, looks: &[Look], threshold: f64) -> GrowReport {
 }
 
 impl GrowReport {
-    /// With nodes of which no address is known.
+    /// Adds the nodes without a known address as unreachable.
     pub fn with_absent(mut self, absent: Vec<Absent>) -> Self {
         self.total_nodes += absent.len();
         self.nodes.extend(absent.into_iter().map(|node| NodeLoad {
@@ -281,7 +281,7 @@ impl GrowReport {
     }
 }
 
-/// A node that answers and is not well, and why.
+/// Describes a node that responds but is unhealthy, including the cause.
 fn ill(look: &Look) -> Option<String> {
     let report = &look.health.as_ref().ok()?.report;
     let word = match report.status {
@@ -292,16 +292,16 @@ fn ill(look: &Look) -> Option<String> {
     Some(format!("{} {word}: {}", look.target.node, cause(report)))
 }
 
-/// A node of which no address is known.
+/// A node without a known address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
     pub node_id: String,
-    /// Why it cannot be asked.
+    /// The reason that it cannot be probed.
     pub error: String,
 }
 
 impl StatusReport {
-    /// With nodes of which no address is known.
+    /// Adds the nodes without a known address as unreachable, and recomputes the overall status.
     pub fn with_absent(mut self, absent: Vec<Absent>) -> Self {
         self.nodes.extend(absent.into_iter().map(|node| NodeStatus {
             node_id: node.node_id,
@@ -323,7 +323,7 @@ impl StatusReport {
 fn load(look: &Look) -> NodeLoad {
     let load = look.load();
     let health = look.health.as_ref().ok();
-    // Whoever tells its load has nothing to answer for.
+    // A failed `/varz` request is not an error if the agent reported the load instead.
     let silent = look.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
     NodeLoad {
         node_id: look.target.node.to_string(),
@@ -337,15 +337,15 @@ fn load(look: &Look) -> NodeLoad {
     }
 }
 
-/// Does the load ask for one more node, and may there be one?
+/// Returns whether the load is high and the forest is below its maximum size.
 pub fn wants_another(report: &GrowReport, max_nodes: u8) -> bool {
     report.cpu_high && report.total_nodes < usize::from(max_nodes)
 }
 
-/// For how many more seconds is no node added, `cooldown` seconds after the last one?
+/// Returns the seconds that remain of the `cooldown` after the last added node, or `None` if it has passed.
 pub fn cooling(grown_at: Option<Timestamp>, cooldown: u32, now: Timestamp) -> Option<i64> {
     let until = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
-    // A clock that was set back makes nobody wait for longer.
+    // Cap the wait, so that a clock that was set back does not extend it.
     let left = until.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
     #[expect(clippy::cast_possible_truncation, reason = "at most what u32 holds")]
     (left > 0.0).then_some(left as i64)
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn averages_are_of_the_engines_that_answer() {
+    fn averages_include_only_engines_that_respond() {
         let report = grow("grove", &[look(1, Some(90.0)), look(2, Some(80.0)), look(3, None)], 80.0);
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn where_monitoring_is_closed_the_agents_tell_the_load() {
+    fn load_comes_from_the_agent_when_monitoring_is_closed() {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let keys = ["engine:process", "nats:server", "nats:jetstream", "peers:reachable", "registry:entry"];
         let checks: serde_json::Map<_, _> = keys
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_growth_the_next_waits() {
+    fn cooldown_counts_down_from_the_last_added_node() {
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
         let ago = |seconds| now.checked_sub(SignedDuration::from_secs(seconds)).ok();
         assert_eq!(cooling(None, 300, now), None);
@@ -430,9 +430,9 @@ mod tests {
     }
 
     #[test]
-    fn clients_connect_to_engines_that_answer() {
+    fn client_urls_include_only_engines_reachable_from_this_machine() {
         assert_eq!(client_urls(&[look(1, None), look(2, Some(0.0))]), ["nats://127.1.1.2:4222"]);
-        // On another machine it listens for that one's clients alone.
+        // A remote engine that listens on loopback accepts only clients on its own machine.
         let mut away = look(3, Some(0.0));
         away.target.ip = "fd00::3".parse().unwrap();
         assert_eq!(client_urls(&[away]), [""; 0]);
@@ -440,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_verdict_follows_the_majority(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, silent in 0usize..6) {
+        fn overall_status_follows_the_majority_of_nodes(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, silent in 0usize..6) {
             let nodes: Vec<_> = [(Some(Status::Pass), passing), (Some(Status::Warn), warning), (Some(Status::Fail), failing), (None, silent)]
                 .into_iter().flat_map(|(status, count)| vec![status; count]).collect();
             let expected = if passing + warning <= failing + silent { Status::Fail }

@@ -1,7 +1,8 @@
-//! Rotation of a forest's route password and of its user of the system account. The record of it stands in the
-//! forest's secrets (`forest_core::secrets::rotation`); agents follow it and tell in /health how far they have
-//! carried it out. This begins one, records the next stage once every node is through the one before, and waits for
-//! the last. Run again after a kill, it goes on with the same.
+//! Rotates a forest's route password and its system account user.
+//!
+//! The rotation is recorded in the forest's secrets (`forest_core::secrets::rotation`). Agents apply it and report
+//! their progress in `/health`. This module starts a rotation, advances it once every node has completed the current
+//! stage, and waits for the last stage. If the command is killed, running it again resumes the same rotation.
 
 use std::time::{Duration, Instant};
 
@@ -19,48 +20,49 @@ use crate::failure::Failure;
 use crate::store::Store;
 use crate::ui::progress;
 
-/// A forest that was just planted or grown is not refused for what passes by itself in this time.
+/// Maximum wait for transient health problems, such as those right after a plant or grow, before a rotation is refused.
 const SETTLES: Duration = Duration::from_secs(60);
-/// Ends what is said of a rotation that was not begun.
+/// The suffix of error messages about a rotation that was not started.
 const UNCHANGED: &str = "; nothing was changed";
-/// Between two looks.
+/// Interval between health probes.
 const LOOK: Duration = Duration::from_millis(250);
-/// So many looks pass until registry and secrets are read again: nodes may come and go, and another laptop may help.
+/// Number of probes between reads of the registry and the secrets. Nodes may join or leave, and another operator may
+/// advance the rotation.
 const LOOKS_A_READ: u32 = 8;
 
-/// One node, as it answered.
+/// The health response of one node.
 pub struct Told {
     pub node: NodeId,
-    /// Its health, or why there is none.
+    /// The health report, or the reason that the request failed.
     pub health: Result<HealthReport, String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// Nothing is under way: one begins, if the forest may have one.
+    /// No rotation is in progress. Start one if the forest is ready for it.
     Begin,
-    /// All nodes are so far.
+    /// All nodes have completed this stage.
     Advance(Progress),
-    /// These are not, each with what it is at.
+    /// These nodes have not completed the stage, each for the given reason.
     Wait(Vec<(NodeId, String)>),
-    /// It is over.
+    /// The rotation is complete.
     Done,
 }
 
-/// Decides. `begun`: this command has begun one, or found one that was not over.
+/// Decides the next action. `begun` means that this command has started or resumed a rotation.
 fn next(record: &Record, told: &[Told], begun: bool) -> Next {
     let progress = record.progress();
     if !record.is_rotating {
         return if begun { Next::Done } else { Next::Begin };
     }
-    // Who is away makes others ill.
+    // An unreachable node makes the others unhealthy, so report only the unreachable ones.
     let away = told.iter().any(|told| told.health.is_err());
     let behind = told.iter().filter(|told| !away || told.health.is_err());
     let behind: Vec<_> = behind.filter_map(|told| Some((told.node.clone(), lag(told, progress)?))).collect();
     if behind.is_empty() { Next::Advance(progress) } else { Next::Wait(behind) }
 }
 
-/// Why a node is not through `progress`; `None`: it is, and part of the whole again.
+/// Returns why a node has not completed `progress`, or `None` if it has and is fully back in the cluster.
 fn lag(told: &Told, progress: Progress) -> Option<String> {
     let stage = progress.stage.word();
     match &told.health {
@@ -71,13 +73,14 @@ fn lag(told: &Told, progress: Progress) -> Option<String> {
     }
 }
 
-/// Does its server serve, with all routes, in a group in which everybody is current?
+/// Returns whether the node's server is up, has all its routes, and sees every meta group member as current.
 fn is_whole(report: &HealthReport) -> bool {
     let parts = [CheckName::PeersReachable, CheckName::NatsJetstream];
     report.status != Status::Fail && parts.iter().all(|name| report.checks[*name].status == Status::Pass)
 }
 
-/// Why no rotation may begin, by the first node that is not fit for one; who is away makes others ill, and comes first.
+/// Returns why a rotation cannot start, naming the first node that prevents it. Unreachable nodes come first, because
+/// they make the others unhealthy.
 fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure> {
     let refuse = |reason, why: String| Failure::new(reason, format!("{why}{UNCHANGED}"));
     let away = all.iter().find_map(|told| Some((&told.node, told.health.as_ref().err()?)));
@@ -113,24 +116,24 @@ fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure>
     reports.filter_map(of_one).map(|(reason, why)| refuse(reason, why)).next()
 }
 
-/// Where the forest is, and what it is asked by.
+/// Drives the credential rotation of one forest.
 pub struct Rotator<'a> {
     pub forest: &'a ForestId,
-    /// Its registry, and its secrets beside that.
+    /// The client for the registry and the secrets.
     pub store: &'a Store,
     pub http: &'a Http,
-    /// Which nodes there are, asked again and again.
+    /// Returns the current nodes. It is called repeatedly.
     pub targets: &'a dyn Fn() -> Result<Vec<Target>, Failure>,
-    /// Is there to be a new certificate authority, too?
+    /// Whether to replace the CA too.
     pub authority: bool,
 }
 
 impl Rotator<'_> {
-    /// Rotates, within `limit`. The nodes that were asked, and how it ended.
+    /// Runs a rotation for at most `limit`, and returns the probed nodes and the outcome.
     ///
     /// # Errors
-    /// [`Failure`] where the rotation cannot begin or be recorded; one that began and is not through in time is in the
-    /// result.
+    /// Returns a [`Failure`] if the rotation cannot be started or recorded. A rotation that started but timed out is
+    /// reported in the inner result.
     pub async fn run(
         &self,
         limit: Duration,
@@ -140,7 +143,7 @@ impl Rotator<'_> {
         let mut secrets = self.store.secrets(self.forest)?;
         let mut targets = (self.targets)()?;
         let under_way = self.record(&secrets)?;
-        // One that is under way and brings no authority is finished first, where there is to be one.
+        // If a new CA is requested, a running rotation without one is finished first, and then another is started.
         let brings = under_way.rotation.is_some_and(|rotation| rotation.authority.is_some());
         let mut begun = under_way.is_rotating && (brings || !self.authority);
         let mut looks = 0;
@@ -154,7 +157,7 @@ impl Rotator<'_> {
                 }
                 Next::Begin => {
                     if let Some(unfit) = unfit(self.forest, &told, record.progress()) {
-                        // What is just being taken over is waited for; who is away is not.
+                        // Wait for nodes that are still settling, but fail immediately for unreachable ones.
                         if unfit.reason != Reason::NotHealthy || Instant::now() >= until.min(settled) {
                             return Err(unfit);
                         }
@@ -198,7 +201,7 @@ impl Rotator<'_> {
     async fn ask(&self, targets: &[Target]) -> Vec<Told> {
         join_all(targets.iter().map(|target| async {
             let mut health = self.http.health(target).await;
-            // One that is only slow has answered by the third time.
+            // A node that is only slow responds within three attempts.
             for _ in 0..2 {
                 if health.is_err() {
                     health = self.http.health(target).await;
@@ -209,7 +212,7 @@ impl Rotator<'_> {
         .await
     }
 
-    /// Records a rotation, unless another command was quicker.
+    /// Records the start of a rotation, unless another command has started one first.
     fn begin(&self, seen: Progress) -> Result<Secrets, Failure> {
         self.store.update_secrets(self.forest, |secrets| {
             let record = self.record(secrets)?;

@@ -1,4 +1,4 @@
-//! The programs of forests whose nodes find them on the share, as records name them.
+//! The binaries and other artifacts that nodes fetch from the share, as listed in forest records.
 
 use forest_core::program::{Download, NotSha256, Sha256};
 use forest_core::reason::Reason;
@@ -10,39 +10,39 @@ use super::record::{self, Plan};
 use crate::config::EngineKind;
 use crate::failure::Failure;
 
-/// What the nodes of a forest run, as it lies on the share.
+/// The binaries on the share that a forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Programs {
-    /// For which machines, in the words of compilers.
+    /// The CPU architecture as a compiler names it, such as `x86_64`.
     pub architecture: String,
-    /// forest-agent.
+    /// The forest-agent binary.
     pub agent: Shelved,
-    /// What the engine is.
+    /// The kind of engine.
     pub engine_kind: EngineKind,
-    /// The engine.
+    /// The engine binary.
     pub engine: Shelved,
-    /// The nats-server of the witness, where the engine is none itself.
+    /// The nats-server binary for the witness, if the engine is not nats-server itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<Shelved>,
 }
 
-/// A program on the share.
+/// An artifact on the share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shelved {
-    /// Its name in `bin/`.
+    /// The file name in `bin/`.
     pub file: String,
-    /// 64 hexadecimal digits.
+    /// The SHA-256 digest, as 64 hexadecimal digits.
     pub sha256: String,
 }
 
 impl Programs {
-    /// All of them.
+    /// Returns the agent, engine and witness binaries.
     pub fn all(&self) -> impl Iterator<Item = &Shelved> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 }
 
-/// `None`: they are not recorded.
+/// `None` means that no binaries are recorded.
 impl record::Programs for Option<Programs> {
     fn or(self, wished: &Self) -> Self {
         Self::or(self, wished.clone())
@@ -62,10 +62,10 @@ impl record::Programs for Option<Programs> {
 }
 
 impl Shelved {
-    /// As an agent fetches it from a directory of its machine.
+    /// Returns the `file://` URL and the digest with which an agent fetches the artifact from `dir` on its machine.
     ///
     /// # Errors
-    /// [`Failure`] where its record is damaged.
+    /// Returns a [`Failure`] if the recorded name or digest is invalid.
     pub fn lying_in(&self, dir: &str) -> Result<Download, Failure> {
         let damaged = |why: String| Failure::new(Reason::LocalState, format!("{}: {why}", self.file));
         let url =
@@ -74,28 +74,29 @@ impl Shelved {
         Ok(Download { url, sha256 })
     }
 
-    /// Is it a name and a digest?
+    /// Returns whether the file name is safe and the digest is well-formed.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         is_name(&self.file) && self.sha256.parse::<Sha256>().is_ok()
     }
 }
 
-/// Is this a name for a file, and nothing that leads elsewhere or means something to a program?
+/// Returns whether `text` is a safe file name, which cannot escape its directory or be interpreted as an option or as
+/// shell syntax.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     text.bytes().all(is_plain) && text.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
-/// Those of `files` that no forest of the registry runs.
+/// Returns those of `files` that no forest in the registry uses.
 #[must_use]
 pub fn unused(registry: &Registry, files: &[Shelved]) -> Vec<Shelved> {
     let used: Vec<Shelved> = Plan::<Option<Programs>>::all(registry).flat_map(|plan| plan.files()).collect();
     files.iter().filter(|file| !used.iter().any(|used| used.file == file.file)).cloned().collect()
 }
 
-/// How many nodes all forests have that use the share: each holds a connection to it.
+/// Returns the total number of nodes in all forests that use the share. Each holds one connection to it.
 #[must_use]
 pub fn connections(registry: &Registry) -> usize {
     Plan::<Option<Programs>>::all(registry).map(|plan| plan.members.len()).sum()
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_nowhere_else() {
+    fn file_names_with_paths_options_or_shell_syntax_are_rejected() {
         for name in ["forest-agent-x86_64-0a", "a", "nats-server.1"] {
             assert!(is_name(name), "{name}");
         }

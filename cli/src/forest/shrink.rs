@@ -1,8 +1,10 @@
-//! Shrinking: nodes leave one after the other, each by its own agent; then its machine goes, and it is a member no more.
-//! Cut short anywhere it goes on when it is run again: who has left has a tombstone and no entry.
+//! Removes nodes from a forest, one at a time. Each node leaves through its own agent. Its machine is then destroyed
+//! and it is removed from the members. An interrupted shrink resumes when it is run again, because a node that has left
+//! has a tombstone and no entry.
 //!
-//! Every node can write those, of any other. So no machine that is there is taken away for what the registry says: its own
-//! agent has to say that it has moved what only it had; or a person gives it up by `--force`.
+//! Any node can forge tombstones and entries for another. An existing machine is therefore never destroyed on the
+//! evidence of the registry alone: its own agent must confirm that it has been evacuated, or the operator must pass
+//! `--force`.
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -18,23 +20,24 @@ use crate::failure::Failure;
 use crate::ui::interrupt::Halfway;
 use crate::ui::progress::Progress;
 
-/// What came of a shrinking.
+/// The result of a shrink.
 #[derive(Debug, Default)]
 pub(crate) struct Shrunk {
-    /// The nodes that were worked on; those after the first that did not leave were left alone.
+    /// The result for each processed node. Processing stops at the first failure.
     pub(crate) fates: Vec<Fate>,
-    /// Streams that were destroyed, by force.
+    /// Streams that `--force` destroyed or left without a leader.
     pub(crate) lost: Vec<String>,
 }
 
 impl<P: Provider> Forest<'_, P> {
-    /// Those of these names, each once; not all there are.
+    /// Resolves the names of the nodes to remove, without duplicates.
     ///
     /// # Errors
-    /// [`Failure`] naming a node that is none, or where nobody would be left.
+    /// Returns a [`Failure`] if a name is unknown, or if no node would remain.
     pub(crate) fn leavers(&self, names: &[String]) -> Result<Vec<NodeId>, Failure> {
         let (forest, members) = (&self.plan.id, &self.plan.members);
-        // Also those who have left, for a command that was cut short is finished; and machines of nobody.
+        // Also accept nodes that have already left, so that an interrupted shrink can finish, and machines that belong
+        // to no member.
         let mut known = members.clone();
         known.extend(left(&self.provider.read()?, forest));
         known.extend(self.nodes.hosts.iter().flat_map(|hosts| hosts.nodes().cloned()));
@@ -44,14 +47,14 @@ impl<P: Provider> Forest<'_, P> {
         let live = leavers.iter().filter(|node| members.contains(node));
         let live: Vec<String> = live.map(ToString::to_string).collect();
         if !live.is_empty() {
-            // Somebody is to be left.
+            // At least one member must remain.
             chosen(forest, members, &live)?;
         }
         Ok(leavers)
     }
 
-    /// Lets these nodes leave, one after the other; after one that does not, the rest are left alone. `force`: whatever is
-    /// lost, and the dead are given up.
+    /// Removes these nodes one at a time, and stops at the first failure. `force` accepts data loss and abandons dead
+    /// nodes.
     pub(crate) async fn shrink(&self, leavers: &[NodeId], force: bool, progress: &mut Progress) -> Shrunk {
         let mut shrunk = Shrunk::default();
         for node in leavers {
@@ -90,7 +93,7 @@ impl<P: Provider> Forest<'_, P> {
             _ if !is_in && (force || hosts.get(node).is_none()) => {}
             _ => lost.extend(self.leave(node, force, progress).await?),
         }
-        // The tombstone goes before the machine: one that is only coming up does not register itself any more.
+        // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
         provider.update(&mut |registry| Ok(take_out(registry, forest, node, Timestamp::now())))?;
         progress.at(node.as_str(), "is being taken away");
         provider.destroy(&self.plan, node).await?;
@@ -99,7 +102,7 @@ impl<P: Provider> Forest<'_, P> {
         })
     }
 
-    /// The streams that were lost.
+    /// Runs `leave` on the node, and returns the streams that were lost.
     async fn leave(
         &self,
         node: &NodeId,
@@ -132,8 +135,8 @@ impl<P: Provider> Forest<'_, P> {
         self.give_up(node, unreached, progress).await
     }
 
-    /// Another node takes the dead one out, which refuses where that one lives after all; the streams that nobody leads
-    /// then.
+    /// Asks another node to peer-remove the dead one, and returns the streams that are left without a leader. That node
+    /// refuses if the dead one turns out to be alive.
     async fn give_up(
         &self,
         dead: &NodeId,
@@ -154,7 +157,7 @@ impl<P: Provider> Forest<'_, P> {
     }
 }
 
-/// The members of these names, each once; not all there are.
+/// Resolves names to members, without duplicates. Fails if a name is unknown or all members are named.
 fn chosen(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Result<Vec<NodeId>, Failure> {
     let mut leavers: Vec<NodeId> = Vec::new();
     for node in nodes {
@@ -174,7 +177,7 @@ fn chosen(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Result<Vec
     Ok(leavers)
 }
 
-/// What an interrupted shrinking leaves.
+/// Returns the resume hint for an interrupted shrink.
 pub(crate) fn halfway(forest: &ForestId, nodes: &[String], force: bool) -> Halfway {
     let force = if force { " --force" } else { "" };
     Halfway {
@@ -189,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_leave_are_members_each_once_and_not_all() {
+    fn nodes_to_remove_are_deduplicated_known_and_not_all_members() {
         let grove: ForestId = "grove".parse().unwrap();
         let members: Vec<NodeId> =
             ["grove-node-1", "grove-node-2"].iter().map(|name| name.parse().unwrap()).collect();

@@ -1,5 +1,6 @@
-//! Tearing a forest down: tombstones, machines, entries, secrets, programs, and last the record, which alone knows what
-//! the forest's things are called. Cut short anywhere, the same command goes on.
+//! Tears a forest down. It writes tombstones, and then removes machines, entries, secrets and binaries. The record goes
+//! last, because it holds the only list of the forest's resources. An interrupted teardown resumes when it is run
+//! again.
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -10,14 +11,15 @@ use super::provider::Ledger;
 use super::record::{self, Plan, Programs};
 use crate::failure::Failure;
 
-/// A node, its address, and what became of it.
+/// A node, its address, and the result of the operation on it.
 pub type Fate = (NodeId, String, Result<(), Failure>);
 
-/// Takes everything of a forest down; `fell` takes its machines away. What became of each node: where one is left, so is
-/// the record.
+/// Tears down a forest, using the callback to destroy its machines, and returns the result for each node. If any node
+/// fails, the record is kept.
 ///
 /// # Errors
-/// [`Failure`]; the record stays, and the next command goes on from there.
+/// Returns a [`Failure`] if the forest does not exist or a step fails. The record is kept, so the command can be run
+/// again.
 pub async fn teardown<P: Programs>(
     ledger: &impl Ledger,
     forest: &ForestId,
@@ -30,7 +32,7 @@ pub async fn teardown<P: Programs>(
     };
     let plan = Plan::<P>::find(&ledger.read()?, forest).ok_or_else(gone)?;
     let buried = ledger.update(&mut |registry| Ok(record::bury::<P>(registry, forest, Timestamp::now())));
-    // Machines are paid for, also while the share has no room for a word about them.
+    // Machines cost money, so destroy them even if the share is too full to record the teardown.
     let is_full = buried.as_ref().is_err_and(|failure| failure.reason == Reason::RegistryFull);
     if !is_full {
         buried?;
@@ -53,7 +55,7 @@ pub async fn teardown<P: Programs>(
     Ok(fates)
 }
 
-/// Every node of which the registry has a trace, with its address as far as that is known.
+/// Returns every node that is a member or has a registry entry, with its address or an empty string.
 pub fn traces<P: Programs>(registry: &Registry, plan: &Plan<P>) -> Vec<(NodeId, String)> {
     let entries = registry.entries(&plan.id);
     let address = |node: &NodeId| match plan.address(node) {

@@ -1,6 +1,8 @@
-//! Upgrading: other programs for the nodes of a forest, one node at a time, and the next only once all are healthy
-//! again. Cut short anywhere it goes on when it is run again: what the nodes are to run is recorded, and who has it is
-//! left as it is.
+//! Rolling upgrade of a forest's binaries. Nodes are upgraded one at a time, and the next starts only when all are
+//! healthy again.
+//!
+//! An interrupted upgrade resumes when it is run again, because the target binaries are recorded and nodes that already
+//! run them are left unchanged.
 
 use std::time::Duration;
 
@@ -16,14 +18,15 @@ use super::teardown::Fate;
 use crate::failure::Failure;
 use crate::ui::progress::Progress;
 
-/// A server that was killed is back within so long, or it is away.
+/// Maximum wait for a killed server to come back before it counts as down.
 const RETURN: Duration = Duration::from_secs(20);
 
 impl<P: Provider> Forest<'_, P> {
-    /// Has every node go over to newer programs. Stops at the first that does not come back.
+    /// Upgrades every node, and returns the result for each one processed. Stops at the first node that does not
+    /// recover.
     ///
     /// # Errors
-    /// [`Failure`] where it cannot be begun; what became of each node that was worked on is in the result.
+    /// Returns a [`Failure`] if the upgrade cannot be started or recorded.
     pub(crate) async fn upgrade(
         &mut self,
         newer: &P::Newer,
@@ -32,7 +35,8 @@ impl<P: Provider> Forest<'_, P> {
     ) -> Result<Vec<Fate>, Failure> {
         let (targets, stopped) = (self.all()?.to_vec(), self.plan.upgrading.clone());
         let away = match stopped {
-            // What is ill already would be blamed on the newer program, and two nodes away may be one too many.
+            // Start only from a healthy forest. An existing fault would be blamed on the new binary, and a second node
+            // down could cost the quorum.
             None => {
                 self.patience(restart.limit).healthy(&self.plan.id, &targets, progress).await?;
                 Vec::new()
@@ -61,7 +65,7 @@ impl<P: Provider> Forest<'_, P> {
                 return Ok(fates);
             }
         }
-        // The older programs go, where no other forest runs them.
+        // Delete the previous binaries unless another forest uses them.
         self.provider.update(&mut |registry| {
             let plan = &self.plan;
             let next = record::equip(registry, &plan.id, &plan.programs, None, Timestamp::now());
@@ -92,7 +96,7 @@ impl<P: Provider> Forest<'_, P> {
         }
     }
 
-    /// Has the agent of a node go over to these programs, `agent` and `engine`, which it fetches.
+    /// Asks a node's agent to fetch and switch to these binaries, which are named `agent` or `engine`.
     pub(crate) async fn go_over(
         &self,
         node: &NodeId,
@@ -106,13 +110,13 @@ impl<P: Provider> Forest<'_, P> {
         if programs.iter().any(|(name, _)| *name == "agent")
             && let Err(failure) = self.exec(node, &["install"], node, progress).await
         {
-            // It goes on under the unit of before, with what that lets it do.
+            // This is not fatal: the agent keeps running under its previous systemd unit, with that unit's permissions.
             progress.at(node.as_str(), &failure.message);
         }
         Ok(())
     }
 
-    /// Waits until the server of a node that was away serves.
+    /// Waits until the server of a node that was down responds.
     async fn serves(&self, target: &Target, limit: Duration) -> Result<(), Failure> {
         match self.patience(limit).serving(std::slice::from_ref(target)).await.pop() {
             None => Ok(()),
@@ -133,12 +137,12 @@ fn upgrade_arguments(programs: &[(&str, Download)], restart: Restart) -> Vec<Str
     words
 }
 
-/// In which order nodes are upgraded, where that goes on.
+/// The state that determines the order of nodes when an upgrade is resumed.
 #[derive(Debug, Default)]
 struct Turns {
-    /// The node at which it stopped.
+    /// The node at which the previous run stopped.
     stopped: Option<NodeId>,
-    /// Nodes whose servers do not serve, and why.
+    /// Nodes whose servers are down, with the reasons.
     away: Vec<(NodeId, String)>,
 }
 
@@ -155,8 +159,9 @@ impl Turns {
         required.map(|(_, node)| node).collect()
     }
 
-    /// First those that are away, for the others have to be there when one that serves is restarted; then the one that
-    /// it stopped at, which may be ill; then the rest, each in the order that they have.
+    /// Sorts nodes into upgrade order. Nodes that are down come first, because they must be back before a working
+    /// server is restarted. Next is the node at which the previous run stopped, which may be unhealthy. The rest keep
+    /// their order.
     fn order<'a, T>(&self, nodes: &'a [T], id: impl Fn(&T) -> &NodeId) -> Vec<&'a T> {
         let rank = |node: &&T| {
             let is_stopped = self.stopped.as_ref() == Some(id(node));
@@ -173,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_away_comes_first_then_the_one_that_it_stopped_at() {
+    fn upgrade_order_starts_with_down_nodes_then_the_interrupted_node() {
         let ids: Vec<NodeId> = ["n-1", "n-2", "n-3", "n-4"].map(|id| id.parse().unwrap()).into();
         let order = |stopped: Option<usize>, away: &[usize]| {
             let turns = Turns {

@@ -1,4 +1,4 @@
-//! What is wrong with the set-up of this laptop, as its provider's own look tells: gathered here, shown in one way.
+//! Collects the results of a provider's checks of the operator's setup, and reports them in a common format.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +26,7 @@ pub enum Part {
     Storage,
 }
 
-/// One thing that was looked into.
+/// Result of one check.
 #[derive(Debug, Serialize)]
 struct Item {
     part: &'static str,
@@ -36,7 +36,7 @@ struct Item {
     reason: Option<&'static str>,
 }
 
-/// All that was looked into.
+/// Collector of check results.
 pub(super) struct Checks<'a> {
     items: Vec<Item>,
     pub(super) named: Option<&'a Path>,
@@ -44,7 +44,7 @@ pub(super) struct Checks<'a> {
 }
 
 impl<'a> Checks<'a> {
-    /// Nothing yet. `named`: the configuration that the command line names.
+    /// Creates an empty collector. `named` is the configuration file given on the command line.
     pub(super) fn new(named: Option<&'a Path>, env: &'a Environment) -> Self {
         Self { items: Vec::new(), named, env }
     }
@@ -66,7 +66,7 @@ impl<'a> Checks<'a> {
         find(self.named, self.env).file()
     }
 
-    /// A file with a secret in it is nobody else's.
+    /// Warns if other users can access the file, because it may contain secrets.
     pub(super) fn private(&mut self, path: &Path) {
         use std::os::unix::fs::PermissionsExt as _;
         let open = path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0);

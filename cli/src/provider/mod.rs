@@ -1,5 +1,5 @@
-//! Who has the machines of forests: this machine itself, Hetzner Cloud, or a person who has them already. The one place
-//! that tells them apart: commands are written once, for any `Provider`.
+//! Providers of machines: the local host, Hetzner Cloud, and existing machines reached over SSH. This is the only
+//! module that distinguishes them. Commands are written once, generic over `Provider`.
 
 pub(crate) mod checks;
 pub mod hetzner;
@@ -32,15 +32,15 @@ use hetzner::storage_box::{self, Wish};
 use local::Local;
 use ssh::Machines;
 
-/// What a command is run with.
+/// The context in which a command runs.
 pub(crate) struct Context<'a> {
-    /// `--config`
+    /// Value of `--config`.
     pub(crate) named: Option<&'a Path>,
     pub(crate) env: &'a Environment,
     pub(crate) ui: &'a Ui,
 }
 
-/// A command on a forest that there is.
+/// A command that operates on an existing forest.
 pub(crate) trait OnForest {
     async fn run<P: Provider>(
         &self,
@@ -50,7 +50,7 @@ pub(crate) trait OnForest {
         cx: &Context<'_>,
     ) -> Result<Done, Failure>;
 
-    /// The same on one whose nodes have registered themselves, and whose machines are somebody else's.
+    /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported.
     async fn run_on_strangers(
         &self,
         _: &Registry,
@@ -61,21 +61,22 @@ pub(crate) trait OnForest {
     }
 }
 
-/// Where forests of a provider are recorded, and by what it is opened.
+/// Location and credentials of a provisioned registry share.
 pub(crate) struct Shared {
-    /// For people.
+    /// Display name of the Storage Box.
     pub(crate) name: String,
-    /// The registry by WebDAV.
+    /// WebDAV URL of the registry.
     pub(crate) url: String,
     pub(crate) username: String,
     pub(crate) password: Secret,
 }
 
-/// The directory of the forests on a Storage Box.
+/// Directory of the forests on a Storage Box.
 const HOME: &str = "morpheus";
 
-/// Has such a place ready at the provider, on the Storage Box that is `named`, else on one of morpheus's own; and an account
-/// there for this laptop. `kept` is its password if an earlier try got so far. It is given to `keep` before anything is made.
+/// Provisions the share on the Storage Box `named`, or else on one that morpheus manages, and an account on it for this
+/// CLI host. `kept` is the account's password from an interrupted attempt. The password is passed to `keep` for saving
+/// before anything is created.
 pub(crate) async fn share(
     token: &Secret,
     location: &str,
@@ -97,7 +98,7 @@ pub(crate) async fn share(
     Ok(Shared { name, url, username: share.username, password })
 }
 
-/// What is wrong with the set-up of this laptop, for whichever provider is configured.
+/// Checks the operator's setup for the configured provider.
 pub(crate) async fn check(part: Option<Part>, fix: bool, named: Option<&Path>, env: &Environment) -> Done {
     let mut checks = Checks::new(named, env);
     let wants = |one| part.is_none_or(|part| part == one);
@@ -109,7 +110,7 @@ pub(crate) async fn check(part: Option<Part>, fix: bool, named: Option<&Path>, e
     }
     match config.and_then(|config| config.provider) {
         Some(config::Provider::Ssh) => ssh::check::check(&mut checks, wants).await,
-        // Whoever plants nothing elsewhere yet is told what that would need.
+        // Without a remote provider, report what planting in the cloud would require.
         Some(config::Provider::Hetzner | config::Provider::Local) | None => {
             hetzner::check::check(&mut checks, wants, fix).await;
         }
@@ -117,14 +118,14 @@ pub(crate) async fn check(part: Option<Part>, fix: bool, named: Option<&Path>, e
     checks.done()
 }
 
-/// A host that was just made takes a moment until it is known everywhere.
+/// Maximum wait for a newly created host name to propagate through DNS.
 const COMING: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until the place that is configured answers.
+/// Waits until the configured share responds.
 ///
 /// # Errors
-/// What it says, or why it does not answer, once that took too long.
+/// Returns the last error if the share is still unavailable after the timeout.
 pub(crate) async fn answers(cx: &Context<'_>) -> Result<(), Failure> {
     let (site, begun) = (Site::open(cx.named, cx.env)?, Instant::now());
     let mut progress = cx.ui.progress();
@@ -138,16 +139,17 @@ pub(crate) async fn answers(cx: &Context<'_>) -> Result<(), Failure> {
     }
 }
 
-/// What is not done for a forest that somebody else planted.
+/// Returns the error for an operation on a forest that morpheus did not plant.
 pub(crate) fn others(forest: &ForestId) -> Failure {
     let message = format!("forest {forest} was not planted by morpheus: its nodes are others' business");
     Failure::new(Reason::NotSupported, message)
 }
 
-/// Runs a command on the forest `name`; the configured registry is asked only where this machine has none of that name.
+/// Runs a command on the forest `name`. The configured registry is consulted only if there is no local forest of that
+/// name.
 ///
 /// # Errors
-/// The command's own; [`Failure`] naming the known forests where there is none of that name.
+/// Returns the command's error, or a [`Failure`] that lists the known forests if none has that name.
 pub(crate) async fn on(name: &str, command: &impl OnForest, cx: &Context<'_>) -> Result<Done, Failure> {
     let (mut known, id) = (Vec::new(), name.parse::<ForestId>().ok());
     if let Some(local) = here(cx.env)? {
@@ -173,9 +175,9 @@ pub(crate) async fn on(name: &str, command: &impl OnForest, cx: &Context<'_>) ->
     Err(Failure::unknown(Reason::ForestUnknown, name, &known))
 }
 
-/// A command that makes a forest.
+/// A command that creates a forest.
 pub(crate) trait Anywhere {
-    /// `taken`: names that forests have which are not in the provider's registry.
+    /// Runs the command. `taken` holds the names of forests outside this provider's registry.
     async fn run<P: Provider>(
         &self,
         provider: &P,
@@ -184,10 +186,10 @@ pub(crate) trait Anywhere {
     ) -> Result<Done, Failure>;
 }
 
-/// Runs a command that makes a forest with this `engine`, if nothing else is said.
+/// Runs a command that creates a forest at the provider `place`. `engine` is the default engine for a local forest.
 ///
 /// # Errors
-/// The command's own; [`Failure`] where the provider is not configured.
+/// Returns the command's error, or a [`Failure`] if the provider is not configured.
 pub(crate) async fn at(
     place: config::Provider,
     engine: Engine,
@@ -207,11 +209,12 @@ pub(crate) async fn at(
     }
 }
 
-/// The forests of this machine, and those of the configured registry; where that cannot be read, the others are told all
-/// the same, and why.
+/// Lists the local forests and those in the configured registry. If that registry cannot be read, returns the local
+/// forests together with the error.
 ///
 /// # Errors
-/// [`Failure`] where nothing can be read.
+/// Returns a [`Failure`] if the local registry cannot be read, or if local forests are unsupported and the configured
+/// registry cannot be read.
 pub(crate) fn list(cx: &Context<'_>) -> Result<(Vec<Listed>, Option<Failure>), Failure> {
     let local = here(cx.env)?;
     let mut forests = match &local {
@@ -254,29 +257,29 @@ fn listed(registry: &Registry, id: &ForestId) -> Listed {
     }
 }
 
-/// The nodes of a forest that morpheus planted.
+/// Returns the members of a forest, or `None` if morpheus did not plant it.
 pub(crate) fn members(registry: &Registry, id: &ForestId) -> Option<Vec<NodeId>> {
     let here = local::Plan::find(registry, id).map(|plan| plan.members);
     let there = || hetzner::record::find(registry, id).or_else(|| ssh::find_plan(registry, id));
     here.or_else(|| there().map(|plan| plan.members))
 }
 
-/// The forest of this machine, where it has one alone, and no other registry is configured.
+/// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
 pub(crate) fn only_one(env: &Environment) -> Option<String> {
-    // Whoever opens what is here is ready to ask its nodes, too.
+    // Opening the local provider creates an HTTP client, which needs the TLS provider.
     crate::install_tls();
     let others = find(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = names_here(env).ok()?;
     (matches!(others, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
 }
 
-/// What the forests of this machine are called.
+/// Returns the names of the local forests.
 fn names_here(env: &Environment) -> Result<Vec<String>, Failure> {
     let registry = here(env)?.map(|local| local.store.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 
-/// This machine; `None` where it can have no forests.
+/// Opens the local provider. Returns `None` if this host does not support local forests.
 fn here(env: &Environment) -> Result<Option<Local>, Failure> {
     match Local::open(env) {
         Ok(local) => Ok(Some(local)),
@@ -285,7 +288,7 @@ fn here(env: &Environment) -> Result<Option<Local>, Failure> {
     }
 }
 
-/// The configured registry; `None`: there is none but that of the local forests.
+/// Opens the configured registry. Returns `None` if only the local registry exists.
 fn configured(cx: &Context<'_>) -> Result<Option<Store>, Failure> {
     let Some(path) = find(cx.named, cx.env).path else {
         return Ok(None);

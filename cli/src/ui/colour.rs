@@ -1,5 +1,4 @@
-//! The colours of a terminal: of the words that say how something is, and of nothing else. They are laid on at the very
-//! end, when whatever others said is harmless already.
+//! Terminal colours for status words. They are applied last, after untrusted text has been sanitized.
 
 use std::io::IsTerminal;
 
@@ -9,7 +8,7 @@ const RED: &str = "31";
 const GREEN: &str = "32";
 const YELLOW: &str = "33";
 
-/// Does `stream` show colours, and does its user want them (<https://no-color.org>)?
+/// Returns whether `stream` supports colour and the user has not disabled it (<https://no-color.org>).
 pub(crate) fn is_wanted(stream: &impl IsTerminal, env: &Environment) -> bool {
     stream.is_terminal()
         && env.get("NO_COLOR").is_none()
@@ -29,19 +28,19 @@ pub(crate) fn laid_on(text: &str, colour: &str) -> String {
     format!("\u{1b}[{colour}m{text}\u{1b}[0m")
 }
 
-/// `error:` in red.
+/// Returns `error:` in red.
 pub(crate) fn error() -> String {
     laid_on("error:", "1;31")
 }
 
-/// The same text, where each of those words is coloured that is a cell of a table, or all that follows a name and a colon.
+/// Colours each status word that fills a table cell or is the whole value after a name and a colon.
 pub(crate) fn painted(text: &str) -> String {
     let lines = text.split('\n').map(|line| {
         let cells = line.split("  ").map(|cell| {
             let word = cell.trim();
             let word = word.split_once(": ").map_or(word, |(_, behind)| behind);
             match of(word) {
-                // The last one, should the name be such a word as well.
+                // Use the last match, because the name may be a status word too.
                 Some(colour) => {
                     let at = cell.rfind(word).unwrap_or_default();
                     format!("{}{}{}", &cell[..at], laid_on(word, colour), &cell[at + word.len()..])
@@ -59,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_words_that_stand_alone_have_a_colour() {
+    fn only_standalone_status_words_are_coloured() {
         let table =
             "grove: pass\nnode          status       why\ngrove-node-1  unreachable  the others pass it over";
         let painted = painted(table);

@@ -1,5 +1,7 @@
-//! What is left of a command that is interrupted, by Ctrl-C or by TERM: what goes on without it, and which command goes on
-//! or undoes. The command notes it before it begins what would outlast it; whoever listens for the signal says it.
+//! Resume hints for commands that are interrupted by Ctrl-C or SIGTERM.
+//!
+//! A hint says what keeps running and how to resume or undo the command. A command registers its hint before it starts
+//! work that would outlast it, and the signal listener prints the hint.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,21 +11,21 @@ use std::time::{Duration, Instant};
 use crate::plain;
 use crate::shell::quoted;
 
-/// How long a change of the registry is waited for: cut in the middle, it would hold up the next one.
+/// Maximum wait for a running registry update, because an aborted update would block the next writer.
 const CHANGE: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(20);
 
-/// How many changes of a registry are under way.
+/// Number of registry updates in progress.
 static CHANGES: AtomicUsize = AtomicUsize::new(0);
 
-/// What is left, and the two ways on.
+/// A resume hint: what an interruption leaves behind, and how to continue or undo it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Halfway {
-    /// What goes on without the command.
+    /// A description of what keeps running without the command.
     pub rest: String,
-    /// The command that goes on.
+    /// The command that resumes the work.
     pub next: String,
-    /// The command that undoes it, if there is one.
+    /// The command that undoes the work, if there is one.
     pub undo: Option<String>,
 }
 
@@ -34,18 +36,18 @@ impl fmt::Display for Halfway {
     }
 }
 
-/// What an interruption means right now.
+/// The current effect of an interruption.
 #[derive(Debug, Clone, Default)]
 enum Means {
-    /// Nothing would outlast it.
+    /// Nothing would be left behind.
     #[default]
     Nothing,
     Left(Halfway),
-    /// The command listens itself.
+    /// The command handles signals itself.
     Heard,
 }
 
-/// The same, as command and listener share it; and how the process was started.
+/// The interruption state that the command shares with the signal listener, and the command line of the process.
 #[derive(Debug, Clone, Default)]
 pub struct Interruption {
     means: Arc<Mutex<Means>>,
@@ -53,17 +55,17 @@ pub struct Interruption {
 }
 
 impl Interruption {
-    /// Of a process with this command line.
+    /// Creates the state for a process with this command line.
     pub fn new(words: Vec<String>) -> Self {
         Self { means: Arc::default(), words: words.into() }
     }
 
-    /// From now on this would be left.
+    /// Sets the hint to print if the command is interrupted from now on.
     pub fn leaves(&self, halfway: Halfway) {
         self.set(Means::Left(halfway));
     }
 
-    /// From now on the command listens itself.
+    /// Records that the command handles signals itself from now on.
     pub fn is_heard(&self) {
         self.set(Means::Heard);
     }
@@ -72,7 +74,8 @@ impl Interruption {
         *self.means.lock().unwrap_or_else(PoisonError::into_inner) = means;
     }
 
-    /// What is to be said, if anything; `None`: the command sees to it.
+    /// Returns the text to print on interruption, which may be empty. Returns `None` if the command handles signals
+    /// itself.
     pub(crate) fn said(&self) -> Option<String> {
         match &*self.means.lock().unwrap_or_else(PoisonError::into_inner) {
             Means::Nothing => Some(String::new()),
@@ -81,8 +84,8 @@ impl Interruption {
         }
     }
 
-    /// The command line of this process, to be typed once more; with each option of `more`, and its value, that it did not
-    /// have.
+    /// Returns this process's command line for the operator to run again. Each option in `more` is appended with its
+    /// value, unless it is already present.
     pub fn again(&self, more: &[(&str, &str)]) -> String {
         let mut words: Vec<String> = self.words.iter().skip(1).map(|word| typed(word)).collect();
         let has = |option: &str| self.words.iter().any(|word| word.split('=').next() == Some(option));
@@ -93,7 +96,7 @@ impl Interruption {
     }
 }
 
-/// A word as a person types it: quoted only where a shell would make something else of it.
+/// Formats an argument for a shell, quoting it only if necessary.
 fn typed(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
     match !word.is_empty() && word.chars().all(is_plain) {
@@ -102,7 +105,7 @@ fn typed(word: &str) -> String {
     }
 }
 
-/// A change of the registry, under way until it is dropped.
+/// A guard that marks a registry update as in progress until it is dropped.
 pub(crate) struct Change(());
 
 impl Change {
@@ -118,7 +121,8 @@ impl Drop for Change {
     }
 }
 
-/// Waits until no change of a registry is under way, but not for one that waits itself.
+/// Waits for running registry updates to finish. The wait is short, because an update may itself be blocked on the
+/// lease.
 pub(crate) async fn changes_end() {
     let until = Instant::now() + CHANGE;
     while CHANGES.load(Ordering::SeqCst) > 0 && Instant::now() < until {
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_command_is_typed_again_with_the_name_that_was_made_up() {
+    fn resume_command_adds_the_generated_name_unless_one_was_given() {
         let of = |words: &[&str]| Interruption::new(words.iter().map(|word| (*word).to_owned()).collect());
         let plant = of(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
         assert_eq!(
@@ -144,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_said_once_there_is_something() {
+    fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
         let interruption = Interruption::default();
         assert_eq!(interruption.said().as_deref(), Some(""));
         let (rest, next) = ("grove goes on".to_owned(), "morpheus a".to_owned());

@@ -1,4 +1,4 @@
-//! What `--verbose` tells on the way: who is asked for what. Names and addresses, never a secret.
+//! The debug log of `--verbose`, which shows outgoing requests. It contains names and addresses, but never secrets.
 
 use std::io;
 
@@ -6,10 +6,10 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// From now on it is told, on stderr; of this program alone, for others tell what they send.
+/// Starts logging to stderr. Only this crate's events are enabled, because libraries may log the data that they send.
 pub(super) fn begin() {
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(false).with_target(false);
     let ours = Targets::new().with_target(env!("CARGO_CRATE_NAME"), LevelFilter::DEBUG);
-    // Once more changes nothing.
+    // An error only means that logging is already initialized.
     let _ = tracing_subscriber::registry().with(ours).with(layer).try_init();
 }

@@ -1,5 +1,5 @@
-//! The one printer: results to stdout, everything else to stderr; JSON where asked for, colour on terminals only. What
-//! others have said goes through `plain`, with all the rest.
+//! All terminal output. Results go to stdout and everything else goes to stderr. Output is JSON or YAML on request, and
+//! colour is used only on terminals. All text is sanitized before it is printed.
 
 mod colour;
 pub mod interrupt;
@@ -25,25 +25,25 @@ use forest_core::reason::Reason;
 use interrupt::{Halfway, Interruption};
 use progress::{Progress, Screen};
 
-/// Takes all from a terminal, and goes to its first place.
+/// The escape sequence that clears the terminal and moves the cursor to the top left.
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
-/// A command's outcome.
+/// The output of a command.
 #[derive(Debug, Clone)]
 pub struct Done {
-    /// What `--json` prints; null: everything was printed already.
+    /// The result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
-    /// What a person reads; may be empty.
+    /// The result as text, which may be empty.
     pub text: String,
-    /// What went wrong on the way; its exit code is the process's. The result holds it where its shape has a
-    /// place for it.
+    /// An error that accompanies the result and determines the exit code. The JSON includes it only if its format has a
+    /// field for it.
     pub problem: Option<Failure>,
-    /// Is the result JSON whether or not it was asked for?
+    /// Whether to print JSON even if it was not requested.
     pub always_json: bool,
 }
 
 impl Done {
-    /// All went well.
+    /// Creates a successful output.
     pub fn new(json: impl Into<Value>, text: impl Into<String>) -> Self {
         Self { json: json.into(), text: text.into(), problem: None, always_json: false }
     }
@@ -53,25 +53,25 @@ impl Done {
     }
 }
 
-/// How to talk to whoever runs the program.
+/// The user interface: output format, prompts, progress and interruption handling.
 #[derive(Debug, Clone)]
 pub struct Ui {
     form: Form,
     yes: bool,
     quiet: bool,
-    /// Do its own lines stand beside others?
+    /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
     terminal: bool,
-    /// May more than lines be drawn?
+    /// Whether full-screen drawing is allowed.
     draws: bool,
     colours: Colours,
     screen: Screen,
     interruption: Interruption,
-    /// The terminal as it was found.
+    /// The terminal settings at startup.
     keyboard: Option<Termios>,
 }
 
-/// Which of them shows colours.
+/// Colour support of each output stream.
 #[derive(Debug, Clone, Copy)]
 struct Colours {
     stdout: bool,
@@ -79,7 +79,8 @@ struct Colours {
 }
 
 impl Ui {
-    /// As the command line (`words` is all of it), the environment and the terminal say.
+    /// Configures the interface from the global options, the environment and the terminal. `words` is the full command
+    /// line.
     pub fn new(global: &Global, env: &Environment, words: impl IntoIterator<Item = OsString>) -> Self {
         let words = words.into_iter().map(|word| word.to_string_lossy().into_owned());
         let form = global.form();
@@ -110,17 +111,17 @@ impl Ui {
         Self::new(&Global { json: true, ..Global::default() }, &Environment::default(), [])
     }
 
-    /// Is the result for a program?
+    /// Returns whether the output is machine-readable (JSON or YAML).
     pub fn json(&self) -> bool {
         matches!(self.form, Form::Json | Form::Yaml)
     }
 
-    /// Is all wanted that is known?
+    /// Returns whether wide output was requested.
     pub fn wide(&self) -> bool {
         self.form == Form::Wide
     }
 
-    /// A value as programs read it.
+    /// Serializes a value as YAML if that was requested, and otherwise as indented JSON.
     fn data(&self, value: &Value) -> String {
         match self.form {
             Form::Yaml => plain::text(&yaml::text(value)).into_owned(),
@@ -128,7 +129,7 @@ impl Ui {
         }
     }
 
-    /// One of several, each of which stands for itself.
+    /// Serializes one item of a stream, as a YAML document or as a line of JSON.
     fn piece(&self, value: &Value) -> String {
         match self.form {
             Form::Yaml => format!("---\n{}", self.data(value)),
@@ -136,13 +137,14 @@ impl Ui {
         }
     }
 
-    /// Shows what nodes are at: spinners on a terminal, lines elsewhere, nothing beside JSON.
+    /// Returns a progress reporter. It shows spinners on a terminal, lines elsewhere, and nothing with `--quiet` or
+    /// machine-readable output.
     pub fn progress(&self) -> Progress {
         let screen = (self.terminal && !self.verbose).then(|| self.screen.clone());
         Progress::new(screen, self.json() || self.quiet, self.interruption.clone())
     }
 
-    /// What an interrupted upgrade leaves.
+    /// Returns the resume hint for an interrupted upgrade.
     pub(crate) fn upgrade_leaves(&self) -> Halfway {
         Halfway {
             rest: "each node runs on, with newer programs or with those of before".to_owned(),
@@ -151,10 +153,10 @@ impl Ui {
         }
     }
 
-    /// The command listens for Ctrl-C and TERM itself: what this returns ends at the first of them.
+    /// Lets the command handle Ctrl-C and SIGTERM itself. The returned future completes on the first of these signals.
     ///
     /// # Errors
-    /// [`Failure`] where signals cannot be listened for.
+    /// Returns a [`Failure`] if the signal handlers cannot be installed.
     pub fn hears_interruptions(&self) -> Result<impl Future<Output = ()> + use<>, Failure> {
         let mut interrupts = signal(SignalKind::interrupt()).map_err(Failure::no_runtime)?;
         let mut terminations = signal(SignalKind::terminate()).map_err(Failure::no_runtime)?;
@@ -167,16 +169,17 @@ impl Ui {
         })
     }
 
-    /// The whole of the terminal, to be drawn on, and its keys; `None`: there is none, or lines are wanted.
+    /// Opens the terminal in full-screen mode with keyboard input. Returns `None` if there is no suitable terminal or
+    /// the output is machine-readable.
     ///
     /// # Errors
-    /// [`Failure`] where it cannot be drawn on.
+    /// Returns a [`Failure`] if the terminal cannot be initialized.
     pub(crate) fn screen(&self) -> Result<Option<(screen::Screen, screen::Keys)>, Failure> {
         if self.draws { screen::Screen::open() } else { Ok(None) }
     }
 
-    /// Says what is left of an interrupted command, if it does not see to that itself (`None`). Nothing is drawn any more
-    /// before what this returns is dropped.
+    /// Prints the resume hint of an interrupted command, and returns a guard that suppresses spinners until it is
+    /// dropped. Returns `None` if the command handles signals itself.
     pub fn interrupted(&self) -> Option<impl Drop + use<'_>> {
         let said = self.interruption.said()?;
         let quiet = self.screen.quiet();
@@ -184,32 +187,32 @@ impl Ui {
         if self.json() {
             let message = if said.is_empty() { "interrupted" } else { &said };
             let error = json!({"error": Failure::new(Reason::Interrupted, message).json()});
-            // A reader that went away has all it wanted.
+            // The process is about to exit, so a write error is ignored.
             let _ = print(&self.data(&error));
         } else if self.terminal || !said.is_empty() {
-            // Behind the terminal's own ^C.
+            // Start a new line after the `^C` that the terminal echoed.
             note(if self.terminal { "\n" } else { "" }, "");
             note(&said, if said.is_empty() { "" } else { "\n" });
         }
         Some(quiet)
     }
 
-    /// Who was interrupted while a secret was typed would not see what he types next.
+    /// Restores terminal echo, which is still off if the interruption came during a prompt for a secret.
     fn show_typing(&self) {
         let shows = |keyboard: &Termios| keyboard.local_modes.contains(LocalModes::ECHO);
         let found = self.keyboard.as_ref().filter(|found| shows(found));
         if let (Some(found), Ok(now)) = (found, tcgetattr(io::stdin()))
             && !shows(&now)
         {
-            // A terminal that cannot be put back is the shell's to mend.
+            // A failure to restore the terminal is left to the shell.
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, found);
         }
     }
 
-    /// Lets a person confirm by typing `word`.
+    /// Asks the operator to confirm by typing `word`, unless `--yes` was given.
     ///
     /// # Errors
-    /// [`Failure`] where nobody can be asked, or the answer is another.
+    /// Returns a [`Failure`] if the session is not interactive or the answer does not match.
     pub fn confirm(&self, what: &str, word: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
@@ -227,12 +230,12 @@ impl Ui {
         Err(Failure::new(Reason::ConfirmationNeeded, "not confirmed: nothing was done"))
     }
 
-    /// Is there a person to ask, who did not say not to?
+    /// Returns whether prompts are allowed: the session is interactive and `--yes` was not given.
     pub fn may_ask(&self) -> bool {
         !self.yes && !self.json() && self.terminal && io::stdin().is_terminal()
     }
 
-    /// Asks a question that `y` says yes to. Nobody there to ask, or told to ask nothing: no.
+    /// Asks a yes/no question. Returns `false` without asking if the session is not interactive or `--yes` was given.
     pub fn ask(&self, question: &str) -> bool {
         if !self.may_ask() {
             return false;
@@ -243,19 +246,19 @@ impl Ui {
         read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
     }
 
-    /// The same, where being told to ask nothing is a yes.
+    /// Asks a yes/no question, and treats `--yes` as consent.
     pub fn agrees(&self, question: &str) -> bool {
         self.yes || self.ask(question)
     }
 
-    /// Tells something beside the result, on stderr.
+    /// Prints an informational message to stderr, unless the output is quiet or machine-readable.
     pub fn tell(&self, what: &str) {
         if !self.json() && !self.quiet {
             note(what, "\n");
         }
     }
 
-    /// Prints a line of a stream, such as a log. `false`: nobody reads any more.
+    /// Prints one line of a stream, such as a log. Returns `false` if the reader has closed the pipe.
     pub fn stream(&self, json: &Value, text: &str) -> Result<bool, Failure> {
         match self.json() {
             true => print(&self.piece(json)),
@@ -263,7 +266,8 @@ impl Ui {
         }
     }
 
-    /// Prints a result in the place of the one before; on what is no terminal, below it. `false`: nobody reads any more.
+    /// Prints a result in place of the previous one, or below it if stdout is not a terminal. Returns `false` if the
+    /// reader has closed the pipe.
     pub fn replaces(&self, done: &Done) -> Result<bool, Failure> {
         if self.json() {
             return print(&self.piece(&done.json));
@@ -275,10 +279,10 @@ impl Ui {
         print(&format!("{clear}{text}{}", problem.unwrap_or_default()))
     }
 
-    /// Prints a result. One that cannot be written is a failure, whatever was done.
+    /// Prints a result and returns the exit code. A write error is a failure, even if the command succeeded.
     pub fn done(&self, done: &Done) -> ExitCode {
         let printed = if done.json.is_null() {
-            // Printed already, line by line.
+            // The output has already been streamed.
             Ok(true)
         } else if self.json() || done.always_json {
             print(&self.data(&done.json))
@@ -300,7 +304,7 @@ impl Ui {
         ExitCode::from(exit as u8)
     }
 
-    /// Prints why there is no result.
+    /// Prints an error and returns its exit code.
     pub fn failed(&self, failure: &Failure) -> ExitCode {
         let error = json!({"error": failure.json()});
         if !self.json() || print(&self.data(&error)).is_err() {
@@ -312,17 +316,17 @@ impl Ui {
     fn complain(&self, failure: &Failure) {
         let head = if self.colours.stderr { colour::error() } else { "error:".to_owned() };
         let mut err = io::stderr().lock();
-        // Where that is gone there is nobody to tell.
+        // If stderr is closed, the error cannot be reported anywhere.
         let _ = writeln!(err, "{head} {}", plain::text(&failure.message));
     }
 }
 
-/// `1 node`, `2 nodes`.
+/// Formats a count with its noun, such as `1 node` or `2 nodes`.
 pub(crate) fn counted(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// `the node a`, `3 nodes (a, b, c)`.
+/// Formats a list of nodes, such as `the node a` or `3 nodes (a, b, c)`.
 pub(crate) fn by_name<T: ToString>(nodes: &[T]) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     match names.as_slice() {
@@ -331,10 +335,10 @@ pub(crate) fn by_name<T: ToString>(nodes: &[T]) -> String {
     }
 }
 
-/// A line to stdout. `false`: nobody reads any more, and has all that was wanted.
+/// Prints a line to stdout. Returns `false` if the reader has closed the pipe, which is not an error.
 ///
 /// # Errors
-/// [`Failure`] where it cannot be written, as on a full disk.
+/// Returns a [`Failure`] for any other write error, such as a full disk.
 pub(crate) fn print(text: &str) -> Result<bool, Failure> {
     let mut out = io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
@@ -344,7 +348,7 @@ pub(crate) fn print(text: &str) -> Result<bool, Failure> {
     }
 }
 
-/// To stderr; where that is gone there is nobody to tell.
+/// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
 pub(crate) fn note(text: &str, end: &str) {
     let mut err = io::stderr().lock();
     let _ = write!(err, "{}{end}", plain::text(text));

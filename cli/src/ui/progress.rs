@@ -1,4 +1,4 @@
-//! What each node is at, while it is waited for: on stderr, as spinners on a terminal, as lines elsewhere.
+//! Per-node progress on stderr: spinners on a terminal, and plain lines elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use crate::plain;
 use crate::ui::interrupt::{Halfway, Interruption};
 use crate::ui::note;
 
-/// The line that tells how many are ready.
+/// The label of the line that counts the ready nodes.
 const ALL: &str = "nodes";
 
-/// One line a node.
+/// A progress reporter with one line per node.
 pub struct Progress {
     kind: Kind,
     said: BTreeMap<String, String>,
@@ -27,7 +27,7 @@ enum Kind {
     Spinners(Screen),
 }
 
-/// The spinners on a terminal. Whoever listens for Ctrl-C has them too, and ends them.
+/// The spinners on a terminal. They are shared with the signal listener, which clears them on an interruption.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Screen(Arc<Mutex<Bars>>);
 
@@ -38,7 +38,7 @@ pub(crate) struct Bars {
 }
 
 impl Progress {
-    /// Says nothing.
+    /// Returns a reporter that prints nothing.
     pub fn silent() -> Self {
         Self::of(Kind::Silent, Interruption::default())
     }
@@ -56,23 +56,23 @@ impl Progress {
         Self { kind, said: BTreeMap::new(), interruption }
     }
 
-    /// From now on an interruption would leave this.
+    /// Sets the resume hint to print if the command is interrupted from now on.
     pub fn leaves(&self, halfway: Halfway) {
         self.interruption.leaves(halfway);
     }
 
-    /// The same, for one that is just made.
+    /// Sets the resume hint and returns the reporter, for use at construction.
     pub fn leaving(self, halfway: Halfway) -> Self {
         self.leaves(halfway);
         self
     }
 
-    /// The command line that goes on, by [`Interruption::again`].
+    /// Returns the command line that resumes the work. See [`Interruption::again`].
     pub fn again(&self, more: &[(&str, &str)]) -> String {
         self.interruption.again(more)
     }
 
-    /// Says what `node` is at; what was said already is not said again.
+    /// Shows the current activity of `node`. An unchanged message is not repeated.
     pub fn at(&mut self, node: &str, what: &str) {
         let what = &plain::line(what);
         if self.said.get(node).is_some_and(|said| said == what) {
@@ -88,7 +88,7 @@ impl Progress {
         }
     }
 
-    /// Says how many of several nodes are ready, while some are and some are not.
+    /// Shows how many nodes are ready, while some but not all of them are.
     pub fn count(&mut self, ready: usize, all: usize) {
         if (1..all).contains(&ready) {
             return self.at(ALL, &format!("{ready} of {all} are ready"));
@@ -99,12 +99,12 @@ impl Progress {
         }
     }
 
-    /// Says how much of something has gone by, in bytes; a `total` of 0 is not known.
+    /// Shows the progress of a transfer, in bytes. A `total` of 0 means that the size is unknown.
     pub fn part(&mut self, what: &str, done: u64, total: u64) {
         match &self.kind {
             Kind::Silent => {}
             Kind::Lines => {
-                // Every fifth is enough where nothing moves.
+                // Without a progress bar, one line per 20 % is enough.
                 let fifths = (done * 5).checked_div(total).unwrap_or_default() * 20;
                 self.at(what, &format!("{fifths} % of {}", size::human(total.max(done))));
             }
@@ -117,7 +117,7 @@ impl Progress {
         }
     }
 
-    /// Says how it ended for `node`: on a terminal a line takes the spinner's place.
+    /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
     pub fn end(&mut self, node: &str, what: &str) {
         let Kind::Spinners(screen) = &self.kind else {
             return self.at(node, what);
@@ -133,19 +133,19 @@ impl Screen {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends all spinners. No other begins before this is dropped.
+    /// Clears all spinners. No new one can start until the guard is dropped.
     pub(crate) fn quiet(&self) -> MutexGuard<'_, Bars> {
         let mut bars = self.lock();
         let names: Vec<String> = bars.lines.keys().cloned().collect();
         names.iter().for_each(|name| bars.drop_line(name));
-        // Where the terminal is gone there is nothing to clear.
+        // If the terminal is closed, there is nothing to clear.
         let _ = bars.all.clear();
         bars
     }
 }
 
 impl Bars {
-    /// The line of `name`, in this style where it is new.
+    /// Returns the progress bar for `name`, creating it with this style if needed.
     fn line(&mut self, name: &str, style: &str) -> &ProgressBar {
         let Self { all, lines } = self;
         lines.entry(name.to_owned()).or_insert_with(|| {
@@ -153,7 +153,7 @@ impl Bars {
             if let Ok(style) = ProgressStyle::with_template(style) {
                 bar.set_style(style);
             }
-            // Last: one that ticks before it has its place draws a line that nobody takes away.
+            // Start ticking last. A bar that ticks before it has been added draws a line that is never cleared.
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         })

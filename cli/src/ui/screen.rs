@@ -1,4 +1,4 @@
-//! A terminal that is drawn on as a whole, and its keys.
+//! Full-screen terminal mode and keyboard input.
 
 use std::io::{self, IsTerminal as _};
 
@@ -9,27 +9,27 @@ use ratatui::{DefaultTerminal, Frame};
 
 use crate::failure::Failure;
 
-/// The whole of a terminal. Dropped, it is as it was before.
+/// A terminal in full-screen mode. Dropping it restores the terminal.
 pub(crate) struct Screen(DefaultTerminal);
 
 impl Screen {
-    /// `None`: nobody sits there.
+    /// Enters full-screen mode. Returns `None` unless both stdin and stdout are terminals.
     pub(super) fn open() -> Result<Option<(Self, Keys)>, Failure> {
         if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             return Ok(None);
         }
         let screen = ratatui::try_init().map(Self).map_err(|err| {
-            // Half of it may have been done.
+            // Initialization may have partly succeeded.
             let _ = ratatui::try_restore();
             failed(&err)
         })?;
         Ok(Some((screen, Keys(EventStream::new()))))
     }
 
-    /// Draws all of it anew; what is the same is not written again.
+    /// Draws a frame. Only the cells that have changed are written.
     ///
     /// # Errors
-    /// [`Failure`] where the terminal takes nothing.
+    /// Returns a [`Failure`] if writing to the terminal fails.
     pub(crate) fn draw(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> Result<(), Failure> {
         self.0.draw(picture).map(|_| ()).map_err(|err| failed(&err))
     }
@@ -37,7 +37,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // Where the terminal is gone there is nothing to put back.
+        // If the terminal is closed, there is nothing to restore.
         let _ = ratatui::try_restore();
     }
 }
@@ -49,17 +49,17 @@ fn failed(err: &io::Error) -> Failure {
     )
 }
 
-/// What is typed.
+/// The stream of key presses.
 pub(crate) struct Keys(EventStream);
 
 impl Keys {
-    /// The next key; `Null`: the terminal has another size. `None`: it is gone.
+    /// Returns the next key, `Null` if the terminal was resized, or `None` if it was closed.
     pub(crate) async fn next(&mut self) -> Option<KeyCode> {
         loop {
             match self.0.next().await?.ok()? {
                 Event::Resize(..) => return Some(KeyCode::Null),
                 Event::Key(key) if key.kind == KeyEventKind::Release => {}
-                // No signal comes of them while keys are read one by one.
+                // In raw mode, Ctrl-C and Ctrl-D arrive as ordinary key events.
                 Event::Key(key) if key.modifiers.contains(KeyModifiers::CONTROL) => {
                     if matches!(key.code, KeyCode::Char('c' | 'd')) {
                         return Some(KeyCode::Char('q'));

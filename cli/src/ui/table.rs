@@ -1,10 +1,11 @@
-//! Tables for people: columns and nothing else.
+//! Plain text tables without borders.
 
 use comfy_table::{ContentArrangement, Table, presets};
 
 use crate::plain;
 
-/// Rows under a head; as wide as they are, for a pipe as for a terminal. A cell is a part of its line, whatever it holds.
+/// Renders rows under a header, with the same column widths for a pipe as for a terminal. Each cell is sanitized and
+/// joined into one line.
 pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);

@@ -1,16 +1,17 @@
-//! A result as YAML.
+//! Renders command results as YAML.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-/// The same value; it ends with its last line.
+/// Serializes a JSON value as YAML, without a trailing newline.
 pub(super) fn text(value: &Value) -> String {
-    // What JSON can hold YAML can: should it ever not be so, JSON is YAML too.
+    // YAML can represent any JSON value. If serialization fails anyway, fall back to JSON, which is valid YAML.
     let text = serde_saphyr::to_string(&Plain(value)).unwrap_or_else(|_| value.to_string());
     text.trim_end().to_owned()
 }
 
-/// serde_json keeps numbers as they were written, and tells nobody but itself what they are.
+/// A wrapper that serializes numbers as plain numbers. serde_json preserves their original text in a private form that
+/// other serializers do not understand.
 struct Plain<'a>(&'a Value);
 
 impl Serialize for Plain<'_> {
@@ -37,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_the_same_as_json() {
+    fn yaml_output_round_trips_to_the_same_json_value() {
         let value = json!({
             "forest_id": "grove", "nodes": [{"cpu": 1.5, "count": 3, "word": "yes", "number": "012"}],
             "none": null, "empty": [], "text": "two\nlines: #1", "control": "\u{1b}[31m",

@@ -1,10 +1,10 @@
-//! What an answer means for the call it answers. Pure.
+//! Maps HTTP status codes to the outcomes of backend operations. The module is pure.
 
 use forest_core::registry::{Kind, Op};
 
 use super::http::Answer;
 
-/// An answer that is no success, in words.
+/// Error for an unsuccessful response. Its message includes a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server answers {status}{}", said(*.status, .method, .location.as_deref()))]
 pub struct Refused {
@@ -19,34 +19,34 @@ impl Refused {
     }
 }
 
-/// Did the server do what it was asked, all of it?
+/// Returns whether the status means that the request succeeded completely.
 pub fn is_done(status: u16) -> bool {
-    // 207 answers a DELETE or MOVE that failed in part.
+    // 207 is the response to a DELETE or MOVE that partly failed.
     (200..300).contains(&status) && status != 207
 }
 
-/// What a status that is no success means for `op`.
+/// Returns the error kind that an unsuccessful status means for `op`.
 pub fn kind(op: Op, status: u16) -> Kind {
     match (status, op) {
         (401 | 407, _) => Kind::Unauthorized,
         (403, _) => Kind::Denied,
-        // nginx: it is a directory.
+        // nginx responds with 409 if the target is a directory.
         (409, Op::Remove) => Kind::Other,
-        // 409: the directory that it belongs into is missing.
+        // 409 means that the parent directory is missing.
         (404 | 409 | 410, _) => Kind::NotFound,
         (405, Op::Mkdir) => Kind::Exists,
         (412, Op::WriteNew | Op::MoveNew) => Kind::Exists,
-        // Only a file that is there may be filled.
+        // Staging writes only to an existing file, so a failed precondition means that it is missing.
         (412, Op::Stage) => Kind::NotFound,
         (412, Op::Publish) => Kind::Changed,
         (507, _) => Kind::Full,
-        // The server or something on the way to it stumbled: whether the call had its effect is not known.
+        // The server or a proxy failed, so it is unknown whether the request took effect.
         (207 | 408 | 425 | 429 | 500 | 502..=504, _) => Kind::Ambiguous,
         _ => Kind::Other,
     }
 }
 
-/// What a person can do about it.
+/// Returns the explanation and remedy for a status, as a suffix for the error message.
 fn said(status: u16, method: &str, location: Option<&str>) -> String {
     match (status, location) {
         (300..400, Some(to)) => {
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_status_means_different_things_to_different_calls() {
+    fn error_kind_depends_on_status_and_operation() {
         for (op, status, due) in [
             (Op::Read, 404, Kind::NotFound),
             (Op::Mkdir, 405, Kind::Exists),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_is_told_what_to_do_and_no_secret_of_a_redirect() {
+    fn error_gives_a_remedy_and_hides_the_redirect_query() {
         let refused = |status, location: Option<&str>| {
             let location = location.map(str::to_owned);
             Refused::new("PUT", &Answer { status, location, ..Answer::default() }).to_string()

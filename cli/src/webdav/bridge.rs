@@ -1,6 +1,6 @@
-//! From code that blocks into code that waits: the door's calls block, as a file system's do, and may come from
-//! any thread, one of a runtime among them. So the HTTP client runs on a thread of its own, with a small runtime;
-//! the caller hands over a future and sleeps until its outcome is there.
+//! Lets blocking code call the async HTTP client. Backend operations block, like file system calls, and may be called
+//! from any thread, including a runtime's. The client therefore runs on a dedicated thread with a small runtime, and
+//! the caller submits a future and blocks until it completes.
 
 use std::io;
 use std::sync::mpsc;
@@ -9,7 +9,7 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// The thread; it ends when this is dropped.
+/// Handle to the runtime thread, which exits when this is dropped.
 #[derive(Debug)]
 pub(super) struct Bridge {
     handle: Handle,
@@ -22,13 +22,13 @@ impl Bridge {
         let handle = runtime.handle().clone();
         let (ends, ended) = oneshot::channel::<()>();
         thread::Builder::new().name("webdav".to_owned()).spawn(move || {
-            // The other half is never used, only dropped.
+            // The sender never sends. Dropping it is the shutdown signal.
             let _ = runtime.block_on(ended);
         })?;
         Ok(Self { handle, _ends: ends })
     }
 
-    /// Runs `future` to its end; `None`: it panicked, or the thread is gone.
+    /// Runs `future` to completion. Returns `None` if it panicked or the thread has exited.
     pub(super) fn run<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
@@ -44,14 +44,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_of_a_runtime_may_call() {
+    async fn bridge_can_be_called_from_a_runtime_thread() {
         let bridge = Bridge::start().unwrap();
         assert_eq!(bridge.run(async { tokio::task::yield_now().await }), Some(()));
         assert_eq!(bridge.run(async { 7 }), Some(7));
     }
 
     #[test]
-    fn the_thread_ends_with_its_bridge() {
+    fn runtime_stops_when_the_bridge_is_dropped() {
         let bridge = Bridge::start().unwrap();
         let (alive, gone) = mpsc::channel::<()>();
         bridge.handle.spawn(async move {

@@ -1,17 +1,17 @@
-//! The registry's directory itself, which a new share does not have yet.
+//! Creates the registry's directory on a new share.
 
 use forest_core::registry::{Door as _, DoorError, Kind};
 use url::Url;
 
 use super::door::WebDav;
 
-/// Makes the door's directory, and those above it that are missing. What stands is left alone.
+/// Creates the backend's directory and any missing parents. Existing directories are left unchanged.
 ///
 /// # Errors
-/// [`DoorError`] where the server refuses, or something that is no directory stands in the way.
+/// Returns a [`DoorError`] if the server rejects a request or a file occupies the path.
 pub fn make(door: &WebDav) -> Result<(), DoorError> {
     make_at(door, door.place().dir())?;
-    // A server may say of a file, too, that it cannot be made again.
+    // A server may also respond with "already exists" for a file, so verify that this is a directory.
     door.list("").map(drop)
 }
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_up_ends_at_the_top() {
+    fn parent_lookup_stops_at_the_root() {
         let url = |text: &str| Url::parse(text).unwrap();
         assert_eq!(above(&url("https://h/a/b/")), Some(url("https://h/a/")));
         assert_eq!(above(&url("https://h/a/")), Some(url("https://h/")));

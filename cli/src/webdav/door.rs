@@ -1,28 +1,31 @@
-//! The calls of the update algorithm, over WebDAV. Where HTTP has no such call:
+//! The registry's storage backend over WebDAV. HTTP lacks some file system operations, which are emulated as follows.
 //!
-//! - **Removing an empty directory**: DELETE is recursive. The directory is looked into, moved to a name of our
-//!   own, looked into again, and only then deleted; a lease that another moved in meanwhile is put back. A lease of
-//!   our own is moved away with our file in it, so that nobody takes it for free between the two.
-//! - **Publishing**: MOVE onto a file removes that file first, so readers would find none for a moment. The
-//!   document is PUT, which servers do by temp file and rename, and which no lease fences: `If-Match` is its second
-//!   line, as far as the server honours that, for servers check first and write then. The last good copy, which
-//!   nobody reads while the document is well, is MOVEd out of the lease, and so fenced as on a file system; that
-//!   move is also the last look at the lease before the PUT.
-//! - **A weak ETag** (Apache's, of a file that changed within the last two seconds) never matches, and then
-//!   `If-Unmodified-Since` stands in: by whole seconds, which is fine enough, since nobody takes a lease away
-//!   before it has stood for a minute.
+//! **Removing an empty directory.** DELETE is recursive. The directory is therefore listed, moved to a private name,
+//! listed again, and only then deleted. If another client moved a lease there in the meantime, it is moved back. A
+//! client's own lease is moved away with its owner file inside, so the lease never appears free in between.
 //!
-//! - **Directories** have a slash at the end of their URLs, in a `Destination` too: without one lighttpd redirects and
-//!   nginx refuses.
-//! - **Taking the lease**: whatever a server answers to the MOVE, the lease is looked into. In a race WsgiDAV lets a
-//!   second directory in, inside the first; that one is taken out again. Whether MOVE excludes at all is found out once,
-//!   on two directories of our own (`proof`).
+//! **Publishing.** A MOVE onto a file deletes that file first, so readers would briefly find none. The document is
+//! written with PUT instead, which servers implement with a temporary file and a rename. The lease cannot fence a PUT.
+//! `If-Match` is the second line of defence, but only a partial one, because servers check it first and write
+//! afterwards. The last good copy, which is not read while the document is intact, is moved out of the lease directory
+//! and is thus fenced as on a file system. That move is also the last check of the lease before the PUT.
 //!
-//! - **Reading for an update**: lighttpd answers a GET for a second or two with the file as it was before a node replaced
-//!   it, and rclone with as many bytes of the new one as the old one had. A copy that the server makes under a name
-//!   that it never saw is of the file as it is.
+//! **Weak ETags.** A weak ETag, which Apache returns for a file changed within the last two seconds, never matches.
+//! `If-Unmodified-Since` is used instead. Its one-second resolution is sufficient because a lease is not taken over
+//! until it is a minute old.
 //!
-//! What the server's disk has when it says "done" is the server's business: WebDAV has no sync.
+//! **Directories.** Their URLs end in a slash, including in `Destination`. Without it lighttpd redirects and nginx
+//! rejects the request.
+//!
+//! **Acquiring the lease.** The lease directory is listed regardless of the response to the MOVE. In a race, WsgiDAV
+//! moves the second directory inside the first, and it is then moved out again. Whether MOVE provides mutual exclusion
+//! at all is tested once, on two private directories (`proof`).
+//!
+//! **Reading for an update.** After a node replaces a file, lighttpd serves the old contents for a second or two, and
+//! rclone truncates the new contents to the old length. A server-side copy under a new name always has the current
+//! contents.
+//!
+//! Durability of an acknowledged write depends on the server, because WebDAV has no sync operation.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -38,49 +41,50 @@ use super::proof;
 use super::propfind::{self, ListingError};
 use super::state::State;
 
-/// How the names of directories begin that were moved away to be removed; the next holders sweep what is left.
+/// Name prefix of directories that were moved away for deletion. Later lease holders clean up any leftovers.
 pub(super) const GONE: &str = ".registry.gone.";
-/// The lease's directory. Whatever lies in it goes with it.
+/// Name of the lease directory. Its contents are deleted with it.
 const LEASE: &str = ".registry.lease";
-/// Matches no file's ETag.
+/// An ETag that matches no file.
 const NOBODYS: &str = "\"of-no-file\"";
 
 type Header = (&'static str, String);
 
-/// A directory on a WebDAV server.
+/// Registry backend for a directory on a WebDAV server.
 pub struct WebDav {
     place: Place,
     http: Box<dyn Http>,
-    /// Has the server ever answered?
+    /// Whether the server has ever responded.
     met: AtomicBool,
-    /// Does it honour If-Match?
+    /// Whether the server honours `If-Match`, once that has been tested.
     honours: OnceLock<bool>,
-    /// Is it known to exclude?
+    /// Whether the server has passed the conformance check.
     pub(super) proven: AtomicBool,
-    /// Does it make a directory that is there already? rclone does, which may show for minutes what is no more.
+    /// Whether MKCOL succeeds on an existing directory. This indicates rclone, which may serve stale listings for
+    /// minutes.
     pub(super) lax: AtomicBool,
-    /// How many proofs in a row it has refused a step of.
+    /// Number of consecutive conformance checks in which the server rejected a step.
     pub(super) refusals: AtomicU32,
 }
 
 impl WebDav {
-    /// The door of the directory of `place`. Asks the server nothing yet.
+    /// Creates the backend for the directory of `place`, without sending any request.
     pub fn new(place: Place, http: Box<dyn Http>) -> Self {
         let [met, proven, lax] = [const { AtomicBool::new(false) }; 3];
         Self { place, http, met, honours: OnceLock::new(), proven, lax, refusals: AtomicU32::new(0) }
     }
 
-    /// Where it leads.
+    /// Returns the backend's location.
     pub fn place(&self) -> &Place {
         &self.place
     }
 
-    /// Makes the directory at `url`.
+    /// Creates the directory at `url`.
     pub(super) fn mkcol(&self, url: &Url) -> Result<(), DoorError> {
         self.done(Op::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 
-    /// One exchange, whatever comes of it.
+    /// Sends one request and returns the response, whatever its status.
     fn ask(
         &self,
         op: Op,
@@ -99,7 +103,7 @@ impl WebDav {
             Err(err) => {
                 let kind = err.kind(self.met.load(Ordering::Relaxed));
                 let source = match err {
-                    // The words of a size are the whole story.
+                    // The size message is complete without further context.
                     HttpError::TooBig(..) => err.to_string().into(),
                     err => err.into(),
                 };
@@ -108,8 +112,9 @@ impl WebDav {
         }
     }
 
-    /// Some servers look first and act then; where another was quicker in between they answer 403, as if nobody might:
-    /// Apache of a directory that was just made, dufs of one that is just gone. Asked again they say what is there.
+    /// Retries a 403 up to three times. Some servers check first and act afterwards, and respond with 403 if another
+    /// client got in between: Apache for a directory that was just created, and dufs for one that was just deleted. A
+    /// retry returns the real status.
     fn insist(answer: &mut Answer, ask: impl Fn() -> Result<Answer, DoorError>) -> Result<(), DoorError> {
         for _ in 0..3 {
             if answer.status == 403 {
@@ -119,7 +124,7 @@ impl WebDav {
         Ok(())
     }
 
-    /// One exchange that has to be a success.
+    /// Sends a request and turns an unsuccessful status into an error.
     fn done(
         &self,
         op: Op,
@@ -153,7 +158,7 @@ impl WebDav {
         self.done(op, "PUT", &self.place.url(path), &headers, bytes).map(drop)
     }
 
-    /// Moves a file. Where there is none, rclone says that it is forbidden.
+    /// Moves a file. rclone responds with 403 if the source is missing, which is mapped to "not found".
     fn shift(&self, op: Op, from: &str, to: &str, overwrite: &'static str) -> Result<(), DoorError> {
         let moved = self.relocate(op, &self.place.url(from), &self.place.url(to), overwrite);
         match moved {
@@ -164,8 +169,8 @@ impl WebDav {
         }
     }
 
-    /// Moves a directory to a name that is free. A server that is known to do so, and refuses, has met another's in a race
-    /// (nginx: 405), or finds what it does not show yet, or shows what is gone (rclone: 403).
+    /// Moves a directory to an unused name. If a server that passed the conformance check rejects the move, the outcome
+    /// is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone: 403).
     pub(super) fn shift_dir(&self, op: Op, from: &str, to: &str) -> Result<(), DoorError> {
         let moved = self.relocate(op, &self.place.url_of_dir(from), &self.place.url_of_dir(to), "F");
         moved.map_err(|err| match err.kind {
@@ -176,8 +181,8 @@ impl WebDav {
         })
     }
 
-    /// Is there really no file at `path`, where the server shows none? No directory can be made where one is. For a moment
-    /// one stands there, on such a server alone.
+    /// Confirms that a file reported as missing is really absent, on a server with a stale cache. It briefly creates a
+    /// directory at `path`, which fails if a file is there.
     fn is_absent(&self, path: &str) -> Result<(), DoorError> {
         if !self.lax.load(Ordering::Relaxed) {
             return Ok(());
@@ -187,7 +192,7 @@ impl WebDav {
                 self.clear(path);
                 Ok(())
             }
-            // Not even the directory above it.
+            // The parent directory is missing too.
             Err(err) if err.kind == Kind::NotFound => Ok(()),
             Err(err) if err.kind == Kind::Ambiguous && !err.source.is::<Refused>() => Err(err),
             Err(_) => Err(proof::unfit(self, proof::LATE)),
@@ -219,19 +224,20 @@ impl WebDav {
 
     fn garbled(&self, op: Op, url: &Url, err: ListingError) -> DoorError {
         let kind = match err {
-            // Torn, perhaps: a listing may race with changes.
+            // The listing may be torn by a concurrent change.
             ListingError::Xml(_) => Kind::Ambiguous,
             _ => Kind::Other,
         };
         DoorError { op, path: url.to_string(), kind, source: err.into() }
     }
 
-    /// Does the server heed If-Match? Not known before the first update.
+    /// Returns whether the server honours `If-Match`. The result is `false` until the first update has tested it.
     pub fn heeds_conditions(&self) -> bool {
         self.honours.get().copied().unwrap_or_default()
     }
 
-    /// Does the server honour If-Match? Found out once, on the file at `path`, which is filled if it does not.
+    /// Returns whether the server honours `If-Match`. The first call tests this on the file at `path`, which is
+    /// overwritten with `bytes` if the server ignores the header.
     pub(super) fn honours(&self, path: &str, bytes: &[u8]) -> Result<bool, DoorError> {
         if let Some(honours) = self.honours.get() {
             return Ok(*honours);
@@ -248,7 +254,7 @@ impl WebDav {
         Ok(*self.honours.get_or_init(|| honours))
     }
 
-    /// The condition under which `publish` may replace its target.
+    /// Returns the precondition header under which `publish` may replace its target.
     fn condition(&self, publish: &Publish<'_>) -> Result<Option<Header>, DoorError> {
         let state = match publish.base {
             Base::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
@@ -259,10 +265,10 @@ impl WebDav {
         if state == State::default() || (looks && matches!(condition, Some(("If-Match", _)))) {
             return Ok(condition);
         }
-        // The server would not look itself, and some know If-Match alone (Apache 2.4.72): so this is the next best, a
-        // look right before.
+        // The server may not check the condition itself, and some support only `If-Match` (Apache 2.4.72). The next
+        // best option is to compare the state immediately before the write.
         let look = || self.done(Op::Publish, "HEAD", &self.place.url(publish.target), &fresh(), &[]);
-        // Nothing is changed by it, so that a failure in passing is no matter.
+        // HEAD has no side effects, so a transient failure can be retried.
         let now = State::of_answer(&look().or_else(|_| look())?);
         if now.is(&state) {
             return Ok(condition.filter(|_| looks));
@@ -271,8 +277,8 @@ impl WebDav {
         Err(DoorError { op: Op::Publish, path, kind: Kind::Changed, source })
     }
 
-    /// Removes a directory with all that is in it, if that is `due`: looked at before, and again once it is out of
-    /// everybody's reach.
+    /// Removes a directory recursively if `due` accepts its listing. The listing is checked before the directory is
+    /// moved to a private name, and again afterwards.
     fn remove_if(&self, path: &str, due: impl Fn(&Vec<String>) -> bool) -> Result<(), DoorError> {
         let look = |path: &str| self.list(path).map_err(|err| DoorError { op: Op::Rmdir, ..err });
         let other = || {
@@ -284,14 +290,15 @@ impl WebDav {
         }
         let away = format!("{GONE}{:032x}", rand::random::<u128>());
         let moved = self.shift_dir(Op::Rmdir, path, &away);
-        // Whatever was answered: what lies there by now has no other name.
+        // List the private name regardless of the response, because the move may have succeeded anyway.
         let names = match (look(&away).or_else(|_| look(&away)), moved) {
             (Ok(names), _) => names,
             (Err(_), Err(err)) | (Err(err), Ok(())) => return Err(err),
         };
         if !due(&names) {
             if let Err(err) = self.shift_dir(Op::Rmdir, &away, path) {
-                // A third one has taken its place. Its owner finds it gone and starts over; nobody looks for it here.
+                // A third client has taken the name. The displaced owner will find its directory gone and start over,
+                // so it can be deleted.
                 tracing::info!(%err, "cannot put back a directory that another has filled");
                 self.clear(&away);
             }
@@ -301,7 +308,7 @@ impl WebDav {
         Ok(())
     }
 
-    /// Removes a directory that is out of the way already, which is all that was asked for.
+    /// Deletes a directory that already has a private name. A failure only leaves it for a later cleanup.
     pub(super) fn clear(&self, away: &str) {
         let url = self.place.url_of_dir(away);
         match self.done(Op::Rmdir, "DELETE", &url, &[], &[]) {
@@ -320,8 +327,8 @@ impl Door for WebDav {
         self.place.url(path).to_string()
     }
 
-    /// A body that is cut short is an error here, and one that was cut at the length of an older file is no
-    /// document: both are read again.
+    /// Reads a file. A truncated body is an error here, and a body cut to an older file's length fails to parse. The
+    /// read is retried in both cases.
     fn read(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
         let answer = self.done(Op::Read, "GET", &self.place.url(path), &fresh(), &[])?;
         let tag = State::of_answer(&answer).tag();
@@ -336,12 +343,12 @@ impl Door for WebDav {
         let copy = format!("{LEASE}/{:016x}.seen", rand::random::<u64>());
         let headers = vec![("Destination", self.place.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
         if let Err(err) = self.done(Op::Read, "COPY", &self.place.url(path), &headers, &[]) {
-            // What it shows the second time is newer, if anything.
+            // Without COPY, read again. The second result is at least as recent as the first.
             tracing::debug!(%err, "the server copies no file");
             return self.read(path);
         }
         let (bytes, _) = self.read(&copy)?;
-        // The state that the server told is that of what it showed.
+        // The tag describes the first response, so it is valid only if the contents are the same.
         let tag = if bytes == shown { tag } else { Tag::default() };
         Ok((bytes, tag))
     }
@@ -363,7 +370,7 @@ impl Door for WebDav {
         if self.list(to)?.iter().any(|found| found == name) {
             return Ok(());
         }
-        // Inside the other, perhaps: then it is as it was before.
+        // The server may have moved the directory inside the existing one. If so, move it back.
         let inside = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
         let _ = self.shift_dir(Op::MoveNew, &inside, from);
         let (path, source) = (self.shown(to), "another's stands there, whatever the server answered".into());
@@ -376,7 +383,7 @@ impl Door for WebDav {
 
     fn remove_whole(&self, dir: &str, name: &str) -> Option<Result<(), DoorError>> {
         Some(match self.remove_if(dir, |names| names.iter().any(|found| found == name)) {
-            // It is another's.
+            // The directory belongs to another client.
             Err(err) if err.kind == Kind::NotEmpty => Ok(()),
             removed => removed,
         })
@@ -398,12 +405,13 @@ impl Door for WebDav {
         propfind::modified(&xml, &url).map_err(|err| self.garbled(Op::Modified, &url, err))
     }
 
-    /// Shows that there is room for the bytes, which PUT sends again.
+    /// Writes the bytes to the staging file, which proves that there is space. Publishing sends them again with PUT.
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
         if self.honours(path, bytes)? {
             return self.put(Op::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
         }
-        // Such a server would make the file; a stray one in another's lease does no harm, but need not be.
+        // A server that ignores `If-Match` would create a missing file. Check first to avoid a harmless but stray file
+        // in another client's lease.
         self.read(path).map_err(|err| DoorError { op: Op::Stage, ..err })?;
         self.put(Op::Stage, path, None, bytes)
     }
@@ -413,7 +421,7 @@ impl Door for WebDav {
             return self.shift(Op::Publish, publish.staged, publish.target, "T");
         }
         let condition = match self.condition(publish) {
-            // There was a file, and it is gone.
+            // The target has been deleted since it was read.
             Err(err) if err.kind == Kind::NotFound => return Err(DoorError { kind: Kind::Changed, ..err }),
             condition => condition?,
         };
@@ -421,7 +429,7 @@ impl Door for WebDav {
     }
 }
 
-/// Asks for the file as it is, past every cache.
+/// Returns the headers that bypass caches.
 fn fresh() -> Vec<Header> {
     vec![("Cache-Control", "no-cache".to_owned())]
 }

@@ -1,5 +1,5 @@
-//! One exchange with the server, and all that can happen to it. [`Client`] is the real thing; tests put faults
-//! in between.
+//! The HTTP transport of the WebDAV backend, and its errors. [`Client`] is the real implementation, and tests wrap it
+//! to inject faults.
 
 use std::error::Error;
 use std::fmt;
@@ -18,22 +18,23 @@ use super::bridge::Bridge;
 use super::place::Place;
 use crate::failure::{Failure, chain};
 
-/// How long one exchange may take in all: well below the time after which a lease counts as left behind.
+/// Timeout for a whole request. It is much shorter than the age at which a lease is considered abandoned.
 pub const DEADLINE: Duration = Duration::from_secs(10);
-/// How long it may take to connect.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(5);
-/// The longest listing that is read, in bytes: that of some eight thousand files.
+/// Maximum size of a listing in bytes, enough for about 8,000 files.
 const MAX_LISTING: u64 = 4 << 20;
-/// Servers close connections that are idle, many after five seconds: a request must not meet that.
+/// Idle timeout of pooled connections. Many servers close idle connections after five seconds, and a request must not
+/// race with that.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// What is asked.
+/// An HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// `GET`, `MKCOL`, …
+    /// Method, such as `GET` or `MKCOL`.
     pub method: &'static str,
     pub url: Url,
-    /// Headers, without those of the login.
+    /// Headers, excluding authentication.
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
 }
@@ -41,21 +42,21 @@ pub struct Request {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
-    /// ETag
+    /// Value of the `ETag` header.
     pub etag: Option<String>,
-    /// Last-Modified
+    /// Value of the `Last-Modified` header.
     pub modified: Option<String>,
-    /// Location
+    /// Value of the `Location` header.
     pub location: Option<String>,
     pub body: Vec<u8>,
 }
 
-/// One exchange after another, from any thread.
+/// A blocking HTTP transport that can be used from any thread.
 pub trait Http: Send + Sync {
-    /// Sends `request` once, and returns whatever the server answers.
+    /// Sends `request` once and returns the response, whatever its status.
     ///
     /// # Errors
-    /// [`HttpError`] where it answers nothing that is whole.
+    /// Returns an [`HttpError`] if no complete response arrives.
     fn send(&self, request: Request) -> Result<Answer, HttpError>;
 }
 
@@ -65,30 +66,31 @@ impl<H: Http + ?Sized> Http for Arc<H> {
     }
 }
 
-/// An exchange without an answer. The messages have no URL: whoever shows them says it.
+/// A request that got no usable response. The messages omit the URL, which the caller adds.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// The host name has no address.
+    /// The host name did not resolve.
     #[error("the host name is not resolved: check it, and this machine's DNS")]
     NotResolved,
-    /// No connection came about.
+    /// No connection could be established.
     #[error("no connection, {0}: check host and port, and this machine's network")]
     NoConnection(String),
-    /// The server is not who it should be, or says so in a way that is not understood.
+    /// The TLS handshake or the certificate verification failed.
     #[error(
         "TLS failed, {0}: check the host name; a certificate of your own has to be known to this machine (SSL_CERT_FILE)"
     )]
     Tls(String),
-    /// The request was sent, perhaps; whether it was carried out is not known.
+    /// The request may have been sent, and it is unknown whether it took effect.
     #[error("no answer, {0}")]
     Lost(String),
-    /// The answer is bigger than any document.
+    /// The response is too large. Holds its size and the limit, in bytes.
     #[error("{0} bytes, and {1} are the most")]
     TooBig(u64, u64),
 }
 
 impl HttpError {
-    /// What it means for a call; `met`: has the server answered before? Then it may do so again soon.
+    /// Returns the backend error kind. `met` is whether the server has responded before, in which case a connection
+    /// failure is treated as transient.
     pub fn kind(&self, met: bool) -> Kind {
         match self {
             Self::TooBig(..) => Kind::TooBig,
@@ -101,7 +103,7 @@ impl HttpError {
 #[derive(Clone)]
 pub struct Login {
     pub username: String,
-    /// The password; sent over TLS, or to this machine.
+    /// The password. It is sent only over TLS or to a loopback address.
     pub password: Secret,
 }
 
@@ -111,7 +113,7 @@ impl fmt::Debug for Login {
     }
 }
 
-/// The real HTTP: HTTP/1.1, basic authentication, no redirects, one try.
+/// The real transport: HTTP/1.1 with basic authentication, without redirects or retries.
 #[derive(Debug)]
 pub struct Client {
     bridge: Bridge,
@@ -120,10 +122,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the server of `place`; the process's TLS provider has to be installed.
+    /// Creates a client for the server of `place`. The process's TLS provider must already be installed.
     ///
     /// # Errors
-    /// [`Failure`] where the system gives no thread, or no TLS.
+    /// Returns a [`Failure`] if TLS cannot be initialized or the thread cannot be started.
     pub fn new(place: &Place, login: Login) -> Result<Self, Failure> {
         let builder = reqwest::Client::builder()
             .redirect(Policy::none())
@@ -131,7 +133,7 @@ impl Client {
             .connect_timeout(CONNECT)
             .timeout(DEADLINE)
             .pool_idle_timeout(IDLE);
-        // A proxy is the way out of this machine, not into it.
+        // A proxy cannot reach this host's loopback addresses.
         let builder = if place.is_local() { builder.no_proxy() } else { builder };
         let client = builder
             .build()
@@ -155,7 +157,7 @@ impl Http for Client {
             request = request.header(name, value);
         }
         if puts_nothing {
-            // Else there is no word of a body at all, and nginx makes no file.
+            // Otherwise the request has no `Content-Length`, and nginx does not create the file.
             request = request.header(CONTENT_LENGTH, 0);
         }
         let exchange = exchange(request.body(body), most);
@@ -193,7 +195,7 @@ async fn exchange(request: reqwest::RequestBuilder, most: u64) -> Result<Answer,
     Ok(answer)
 }
 
-/// The cause in words: the chain of an error repeats the URL, and says little more than its last part.
+/// Classifies a client error by its root cause. The rest of the error chain adds little besides the URL.
 fn failed(err: &reqwest::Error) -> HttpError {
     let mut parts = Vec::new();
     let mut tls = None;
@@ -216,7 +218,7 @@ fn failed(err: &reqwest::Error) -> HttpError {
     }
 }
 
-/// rustls's errors hide in I/O errors, which name what is in them as no source of theirs.
+/// Finds a rustls error inside nested I/O errors, which do not expose it through `source`.
 fn tls_cause(err: &(dyn Error + 'static)) -> Option<String> {
     let inner = err.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     match inner {

@@ -1,15 +1,15 @@
-//! The registry's second door: WebDAV, by which the laptop reaches the directory that the nodes have mounted.
+//! The registry's WebDAV backend, through which the CLI accesses the directory that the nodes mount.
 //!
-//! [`WebDav`] is the file system's sibling under the one update algorithm (`forest_core::registry`); nothing of
-//! the algorithm is written here. What HTTP cannot do as a file system does is spelled out in [`door`].
+//! [`WebDav`] and the file system backend share one update algorithm (`forest_core::registry`), and none of it is
+//! implemented here. [`door`] describes how file system operations are emulated over HTTP.
 //!
-//! - [`Place`] is the URL, as a directory and a file; [`propfind`] reads listings, [`answer`] what a status means,
-//!   `state` what a file's headers say of its state: pure, all of them.
-//! - `proof` finds out, before the first update, whether the server excludes as the algorithm needs it.
-//! - [`Http`] is one exchange, [`Client`] the real one.
+//! - [`Place`] splits the URL into a directory and a file name.
+//! - [`propfind`] parses listings, [`answer`] status codes, and `state` ETags. All are pure.
+//! - `proof` checks before the first update that the server provides mutual exclusion.
+//! - [`Http`] is the transport trait, and [`Client`] is its real implementation.
 //!
-//! Promises: user and password go to the configured host alone, since no redirect is followed; neither is ever
-//! part of a URL, an error, a log or `Debug`. Every call ends in time.
+//! Credentials are sent only to the configured host because redirects are never followed. They never appear in a URL,
+//! an error or a log, and the password never appears in `Debug` output. Every request has a timeout.
 
 pub mod answer;
 mod bridge;

@@ -1,35 +1,36 @@
-//! Where the registry lies: one URL, taken apart into a directory and a file. Pure.
+//! The registry's WebDAV location: a URL split into a directory and a file name. The module is pure.
 
 use std::net::IpAddr;
 
 use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
-/// The URL of a document, checked.
+/// The validated URL of a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// The directory, with a slash at its end.
+    /// URL of the directory, with a trailing slash.
     dir: Url,
     file: String,
 }
 
-/// Why a URL cannot be the registry's.
+/// Reason why a URL is not a valid registry location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct PlaceError {
-    /// What is wrong; the URL itself is not shown, it may hold a password.
+    /// Description of the problem. It omits the URL, which may contain a password.
     pub what: &'static str,
-    /// What to write instead.
+    /// Suggested correction.
     pub remedy: &'static str,
 }
 
 const EXAMPLE: &str = "write https://HOST/DIRECTORY/registry.json";
 
 impl Place {
-    /// Takes the URL of the document apart.
+    /// Parses and validates the document's URL.
     ///
     /// # Errors
-    /// [`PlaceError`]: no URL of a file, a password in it, or no TLS to another machine.
+    /// Returns a [`PlaceError`] if the text is not the URL of a JSON file, contains credentials, or uses plain HTTP to
+    /// another host.
     pub fn parse(text: &str) -> Result<Self, PlaceError> {
         let refuse = |what, remedy| Err(PlaceError { what, remedy });
         let Ok(mut dir) = Url::parse(text) else {
@@ -66,7 +67,7 @@ impl Place {
         &self.dir
     }
 
-    /// The names of the directories on the way to it, the outermost first.
+    /// Returns the decoded segments of the directory's path, outermost first.
     pub fn folders(&self) -> Vec<String> {
         parts(&self.dir)
     }
@@ -75,12 +76,12 @@ impl Place {
         self.dir.host_str().unwrap_or_default()
     }
 
-    /// Is it this machine?
+    /// Returns whether the host is a loopback address.
     pub fn is_local(&self) -> bool {
         is_loopback(&self.dir)
     }
 
-    /// A file by its path relative to the directory, which is the empty path.
+    /// Returns the URL of a file, given its path relative to the directory. The empty path is the directory itself.
     pub fn url(&self, path: &str) -> Url {
         let mut url = self.dir.clone();
         if let Ok(mut parts) = url.path_segments_mut() {
@@ -89,7 +90,7 @@ impl Place {
         url
     }
 
-    /// A directory by its path: with a slash at its end, else servers answer with a redirect.
+    /// Returns the URL of a directory, with the trailing slash that servers would otherwise redirect to.
     pub fn url_of_dir(&self, path: &str) -> Url {
         let mut url = self.url(path);
         if let Ok(mut parts) = url.path_segments_mut() {
@@ -108,7 +109,7 @@ fn is_loopback(url: &Url) -> bool {
     }
 }
 
-/// The parts of a URL's path, decoded; a slash at its end makes none.
+/// Returns the decoded, non-empty segments of a URL's path.
 pub(super) fn parts(url: &Url) -> Vec<String> {
     url.path_segments().into_iter().flatten().filter(|part| !part.is_empty()).map(decoded).collect()
 }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_a_directory_and_a_file() {
+    fn url_is_split_into_directory_and_file() {
         let place = Place::parse("https://u1.example.org/morpheus/registry.json").unwrap();
         assert_eq!(
             (place.dir().as_str(), place.file()),
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_without_showing_it() {
+    fn invalid_url_is_rejected_without_showing_its_password() {
         for (url, part) in [
             ("registry.json", "no URL"),
             ("ftp://h/registry.json", "no https URL"),

@@ -1,6 +1,7 @@
-//! Does this server do what keeps updates from being lost? WebDAV says so, and not every server does it: copyparty
-//! merges a directory that is moved onto another, and answers 201 to both who took the lease. So before the first
-//! update it is tried, on two directories of our own, whose names the next holders sweep if this is cut short.
+//! Checks that a server has the WebDAV semantics that prevent lost updates. Not every server conforms. For example,
+//! copyparty merges a directory that is moved onto another, and responds with 201 to both clients that compete for the
+//! lease. The check runs before the first update, on two private directories. If it is interrupted, later lease holders
+//! clean them up.
 
 use std::sync::atomic::Ordering;
 
@@ -9,15 +10,15 @@ use forest_core::registry::{Door as _, DoorError, Kind, Op};
 use super::answer::Refused;
 use super::door::{GONE, WebDav};
 
-/// So many proofs in a row that the server itself refuses a step of are no stumbling: with the pauses between them they
-/// take some seconds.
+/// Number of consecutive checks with a rejected step after which the failure is considered permanent. With the delays
+/// between attempts, this takes several seconds.
 const PATIENCE: u32 = 12;
 
-/// What rclone does with its default options.
+/// Error message for a stale directory cache, which rclone has with its default options.
 pub(super) const LATE: &str =
     "its server shows for minutes what is no more (rclone: serve with --dir-cache-time 0s)";
 
-/// Proves it, unless that is done.
+/// Runs the conformance check unless it has already passed.
 pub(super) fn once(door: &WebDav) -> Result<(), DoorError> {
     if door.proven.load(Ordering::Relaxed) {
         return Ok(());
@@ -37,7 +38,7 @@ pub(super) fn once(door: &WebDav) -> Result<(), DoorError> {
     }
 }
 
-/// A server that answers, and refuses the same for seconds, will not do it later.
+/// Classifies a failed check. A reachable server that keeps rejecting a step for seconds is declared unsuitable.
 fn judged(door: &WebDav, err: DoorError) -> DoorError {
     let refused = err.kind == Kind::Ambiguous && err.source.is::<Refused>();
     if !refused || door.list("").is_err() {
@@ -49,12 +50,12 @@ fn judged(door: &WebDav, err: DoorError) -> DoorError {
     DoorError { kind, ..err }
 }
 
-/// A directory can be moved to a name that is free, and to no other.
+/// Checks that a directory can be moved to an unused name but not onto an existing one.
 fn excludes(door: &WebDav, first: &str, second: &str) -> Result<(), DoorError> {
     prepare(door, first, "one")?;
     door.move_dir(first, second, "one")?;
     prepare(door, first, "two")?;
-    // The answer is not what counts.
+    // The resulting listing decides, not the response.
     let _ = door.shift_dir(Op::MoveNew, first, second);
     door.lax.store(door.mkdir(second).is_ok(), Ordering::Relaxed);
     let left = door.list(second)?;
@@ -69,12 +70,12 @@ fn prepare(door: &WebDav, dir: &str, name: &str) -> Result<(), DoorError> {
     door.write_new(&format!("{dir}/{name}"), b"")
 }
 
-/// What is written onto a file is what is read then.
+/// Checks that a read returns the contents that were last written to a file.
 fn replaces(door: &WebDav, path: &str) -> Result<(), DoorError> {
     door.honours(path, b"1")?;
     let due: &[u8] = b"the second";
     door.put(Op::Stage, path, None, due)?;
-    // A read may be torn.
+    // Retry once because a read may be torn.
     for _ in 0..2 {
         if door.read(path)?.0 == due {
             return Ok(());

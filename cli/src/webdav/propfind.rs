@@ -1,5 +1,4 @@
-//! Listings: the multistatus document that answers a PROPFIND, read by what it means whatever prefixes it uses.
-//! Pure.
+//! Parses the multistatus response to a PROPFIND, independently of its XML namespace prefixes. The module is pure.
 
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -11,28 +10,29 @@ use url::Url;
 
 use super::place::parts;
 
-/// What is asked for: whether it is a directory, and when it was changed.
+/// PROPFIND body that requests the resource type and the modification time.
 pub const QUERY: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?><propfind xmlns=\"DAV:\"><prop>\
                          <resourcetype/><getlastmodified/></prop></propfind>";
 
-/// The longest path of a file that is read, in bytes, as a URL writes it.
+/// Maximum length of a URL-encoded path, in bytes.
 const MAX_PATH: usize = 16 << 10;
-/// The longest tag, in bytes, and how deep elements lie in each other: servers need some hundred, and six.
+/// Limits on the length of a tag in bytes and on the nesting depth. Real servers need a few hundred bytes and six
+/// levels.
 const MAX_TAG: usize = 2048;
 const DEEPEST: u32 = 32;
 
-/// Why an answer is no listing.
+/// Reason why a response is not a usable listing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ListingError {
-    /// Not the XML it should be.
+    /// The XML is malformed, truncated or exceeds a limit.
     #[error("the server's listing cannot be read: {0}")]
     Xml(String),
-    /// About something else.
+    /// The listing does not include the requested resource.
     #[error("the server's listing is not of what was asked for")]
     Foreign,
     #[error("it is a file and no directory")]
     NoDirectory,
-    /// Without the time of the last change.
+    /// The listing has no modification time for the resource.
     #[error("the server does not say when it was changed")]
     NoTime,
 }
@@ -45,8 +45,8 @@ struct Member {
     modified: Option<Timestamp>,
 }
 
-/// The names in the directory at `url`. The directory itself has to be in its listing, and be one: an empty
-/// answer to another question must never pass for an empty directory.
+/// Returns the names in the directory at `url`. The listing must include the directory itself as a collection, so that
+/// an unrelated response is never mistaken for an empty directory.
 pub fn names(xml: &[u8], url: &Url) -> Result<Vec<String>, ListingError> {
     let here = parts(url);
     let members = members(xml, url)?;
@@ -58,7 +58,7 @@ pub fn names(xml: &[u8], url: &Url) -> Result<Vec<String>, ListingError> {
     Ok(members.iter().filter(inside).filter_map(|member| member.parts.last().cloned()).collect())
 }
 
-/// When what is at `url` was last changed, by the server's clock.
+/// Returns the modification time of the resource at `url`, by the server's clock.
 pub fn modified(xml: &[u8], url: &Url) -> Result<Timestamp, ListingError> {
     let here = parts(url);
     let members = members(xml, url)?;
@@ -81,7 +81,7 @@ fn members(xml: &[u8], base: &Url) -> Result<Vec<Member>, ListingError> {
             _ => nested,
         };
         match &event {
-            // Each name is looked up among all the namespaces around it.
+            // Limit the parsing cost, because each name is resolved against all enclosing namespaces.
             Event::Start(start) | Event::Empty(start) if nested > DEEPEST || start.len() > MAX_TAG => {
                 return Err(bad(&"it is no listing of files"));
             }
@@ -103,21 +103,21 @@ fn members(xml: &[u8], base: &Url) -> Result<Vec<Member>, ListingError> {
                 Some("href") if content.len() > MAX_PATH => return Err(bad(&"a path in it is too long")),
                 Some("href") => current.parts = parts(&named(base, content.trim())),
                 Some("getlastmodified") => current.modified = time(content.trim()),
-                // What lies deeper was not asked for.
+                // Ignore entries below the requested depth.
                 Some("response") if current.parts.len() > depth => {}
                 Some("response") => members.push(std::mem::take(&mut current)),
                 Some("multistatus") => whole = true,
                 _ => {}
             },
             Event::Eof if whole => return Ok(members),
-            // What was cut off may have named more.
+            // A truncated listing may be missing entries.
             Event::Eof => return Err(bad(&"it has no end")),
             _ => {}
         }
     }
 }
 
-/// What `href` names, relative to what was asked, or with its own host: only the path counts, and no host of others is read.
+/// Resolves a relative or absolute `href` against `base`. Only the path is used, and any host in it is not even parsed.
 fn named(base: &Url, href: &str) -> Url {
     let path = match href.split_once("://") {
         Some((scheme, rest)) if !scheme.contains('/') => rest.find('/').map_or("/", |at| &rest[at..]),
@@ -127,13 +127,13 @@ fn named(base: &Url, href: &str) -> Url {
     let mut url = base.clone();
     match path.strip_prefix('/') {
         Some(_) => url.set_path(path),
-        // After the dot nothing begins a host.
+        // The `./` prefix keeps the path from being parsed as a scheme or host.
         None => url = base.join(&format!("./{path}")).unwrap_or(url),
     }
     url
 }
 
-/// The local name of an element of WebDAV's own.
+/// Returns the local name of an element in the `DAV:` namespace.
 fn dav<'n>(reader: &NsReader<&[u8]>, name: QName<'n>) -> Option<&'n str> {
     let (namespace, local) = reader.resolver().resolve_element(name);
     matches!(namespace, ResolveResult::Bound(space) if space.as_ref() == "DAV:").then(|| local.into_inner())
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_names_what_is_in_the_directory() {
+    fn listing_yields_entry_names_and_modification_time() {
         assert_eq!(names(APACHE.as_bytes(), &url("a%20b/")).unwrap(), ["x&y.json"]);
         let time = modified(APACHE.as_bytes(), &url("a%20b")).unwrap();
         assert_eq!(time.to_string(), "2026-11-23T00:09:42Z");
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn prefixes_hosts_and_a_default_namespace_make_no_difference() {
         let xml = APACHE.replace("<D:", "<").replace("</D:", "</").replace("xmlns:D=", "xmlns=");
-        // Ports end at 65535: what stands before the path is not even read.
+        // Port 99999 is invalid, which proves that the host part is not parsed.
         for host in ["http://other:80/", "http://other:99999/"] {
             let xml = xml.replace("<href>/", &format!("<href>{host}"));
             assert_eq!(names(xml.as_bytes(), &url("a%20b")).unwrap(), ["x&y.json"], "{host}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn another_answer_is_no_empty_directory() {
+    fn unrelated_response_is_not_mistaken_for_an_empty_directory() {
         let of = |xml: &str, path: &str| names(xml.as_bytes(), &url(path)).unwrap_err();
         assert_eq!(of(APACHE, "c/"), ListingError::Foreign);
         assert_eq!(of(APACHE, "a%20b/x&y.json"), ListingError::NoDirectory);
@@ -196,7 +196,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_listing_that_was_cut_or_garbled_is_no_other_listing(
+        fn truncated_or_garbled_listing_never_yields_wrong_names(
             cut in 0..APACHE.len(), junk in "\\PC{0,40}",
         ) {
             for text in [&APACHE[..cut], &junk] {

@@ -1,7 +1,6 @@
-//! Files too big for the door: programs, which are sent in pieces and told of as they go.
+//! Uploads large files, such as binaries, in chunks and with progress reports.
 //!
-//! A file is put under a name of its own first and moved to its place once it is whole, so that whoever finds it
-//! there finds all of it.
+//! A file is uploaded under a temporary name and then moved into place, so readers never see a partial file.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -20,20 +19,20 @@ use super::http::Login;
 use super::place::Place;
 use crate::failure::{Failure, chain};
 
-/// How long it may take to connect.
+/// Timeout for connecting, and for requests without a body.
 const CONNECT: Duration = Duration::from_secs(10);
-/// So long an upload may take whatever its size.
+/// Base timeout of an upload, regardless of its size.
 const AT_LEAST: Duration = Duration::from_secs(120);
-/// Nobody plants over a slower line than this, in bytes a second.
+/// Slowest supported upload rate in bytes per second, from which the rest of the timeout is calculated.
 const SLOWEST: u64 = 20_000;
-/// One piece of an upload, in bytes.
+/// Size of an upload chunk, in bytes.
 const PIECE: usize = 64 << 10;
-/// How often progress is told.
+/// Interval between progress reports.
 const TICK: Duration = Duration::from_millis(200);
-/// How names of files begin that are not whole yet.
+/// Name prefix of incomplete uploads.
 pub const PARTIAL: &str = ".part.";
 
-/// The directory of a place, for big files.
+/// Client for large files in the registry's WebDAV directory.
 pub struct Shelf {
     place: Place,
     login: Login,
@@ -41,7 +40,7 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// The files beside the document of `place`; the process's TLS provider has to be installed.
+    /// Creates a client for the directory of `place`. The process's TLS provider must already be installed.
     pub fn new(place: Place, login: Login) -> Result<Self, Failure> {
         let builder =
             reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(CONNECT);
@@ -52,12 +51,12 @@ impl Shelf {
         Ok(Self { place, login, client })
     }
 
-    /// The URL of a file.
+    /// Returns the URL of a file.
     pub fn url(&self, path: &str) -> Url {
         self.place.url(path)
     }
 
-    /// How long a file is; `None`: there is none.
+    /// Returns the size of a file in bytes, or `None` if it does not exist.
     pub async fn size(&self, path: &str) -> Result<Option<u64>, Failure> {
         let ask = || async {
             let answer = self.request(Method::HEAD, &self.place.url(path)).timeout(CONNECT).send().await;
@@ -75,10 +74,10 @@ impl Shelf {
         ask.retry(tries()).await
     }
 
-    /// Puts a file in place, whole or not at all; `told` hears how many bytes have gone.
+    /// Uploads a file atomically. The callback receives the number of bytes sent so far.
     ///
     /// # Errors
-    /// [`Failure`]; nothing stands at `path` then that did not before.
+    /// Returns a [`Failure`] if the upload or the move fails. A partial file never appears under the final name.
     pub async fn put(
         &self,
         dir: &str,
@@ -137,7 +136,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Where another has put the same file meanwhile, all is well.
+    /// Moves the upload into place. Also succeeds if another client has uploaded the same file in the meantime.
     async fn shift(&self, from: &str, to: &str) -> Result<(), Failure> {
         let method = Method::from_bytes(b"MOVE").unwrap_or_default();
         let request = self.request(method, &self.place.url(from)).timeout(CONNECT);
@@ -146,7 +145,7 @@ impl Shelf {
         match answer {
             Ok(answer) if answer.status().is_success() => Ok(()),
             Ok(answer) if answer.status() == StatusCode::PRECONDITION_FAILED => Ok(()),
-            // Lost on the way, perhaps after it was done.
+            // The move may have succeeded even though its response was lost.
             other => match self.size(to).await? {
                 Some(_) => Ok(()),
                 None => Err(other
@@ -156,7 +155,7 @@ impl Shelf {
         }
     }
 
-    /// Removes a file, if it is there and the server lets us; what stays is swept with the directory.
+    /// Deletes a file on a best-effort basis. A later cleanup of the directory removes leftovers.
     async fn forget(&self, path: &str) {
         let _ = self.request(Method::DELETE, &self.place.url(path)).timeout(CONNECT).send().await;
     }

@@ -1,10 +1,11 @@
-//! What a server says of a file's state, and the condition that it holds a PUT to. Pure.
+//! A file's HTTP validators (`ETag` and `Last-Modified`), and the PUT precondition derived from them. The module is
+//! pure.
 
 use forest_core::registry::Tag;
 
 use super::http::Answer;
 
-/// The state of a file at the time of one answer.
+/// The validators of a file in one response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct State {
     etag: Option<String>,
@@ -16,7 +17,8 @@ impl State {
         Self { etag: answer.etag.clone(), modified: answer.modified.clone() }
     }
 
-    /// As the algorithm carries it from the read to the commit: a header's value has no line feed.
+    /// Encodes the validators as the tag that the update algorithm carries from read to commit. A newline separates
+    /// them because header values cannot contain one.
     pub(super) fn tag(&self) -> Tag {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
         Tag((*self != Self::default()).then(|| format!("{}\n{}", text(&self.etag), text(&self.modified))))
@@ -28,14 +30,15 @@ impl State {
         Self { etag: part(etag), modified: part(modified) }
     }
 
-    /// The header that makes a PUT fail where the file is no longer in this state.
+    /// Returns the header that makes a PUT fail if the file has changed.
     pub(super) fn condition(&self) -> Option<(&'static str, String)> {
         let strong = self.etag.clone().filter(|etag| !etag.starts_with("W/"));
         let etag = strong.map(|etag| ("If-Match", etag));
         etag.or_else(|| Some(("If-Unmodified-Since", self.modified.clone()?)))
     }
 
-    /// Is it the same state? A weak ETag becomes a strong one by itself.
+    /// Returns whether both describe the same version. The weak prefix is ignored because a weak ETag becomes strong
+    /// over time.
     pub(super) fn is(&self, other: &Self) -> bool {
         let opaque =
             |state: &Self| state.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned());
@@ -52,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_carried_as_a_tag() {
+    fn validators_round_trip_through_a_tag() {
         for (etag, modified) in [("\"a\"", "Mon"), ("\"a\"", ""), ("", "Mon")] {
             let due = state(etag, modified);
             assert_eq!(State::of_tag(&due.tag()), due);

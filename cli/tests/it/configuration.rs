@@ -1,4 +1,4 @@
-//! `morpheus init` and `morpheus config`.
+//! Tests of `morpheus init` and `morpheus config`.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use crate::schema::check;
 const SECRET: &str = "hunter2";
 
 #[test]
-fn the_configuration_is_written_found_changed_and_shown() {
+fn config_can_be_created_located_changed_and_listed() {
     let home = Home::new();
     let none = home.run(&["config", "path"]).exits(78);
     assert!(none.err.contains("morpheus init"), "{none:?}");
@@ -32,7 +32,7 @@ fn the_configuration_is_written_found_changed_and_shown() {
 }
 
 #[test]
-fn what_an_earlier_tool_wrote_is_read_and_its_own_sections_are_named() {
+fn legacy_config_is_read_and_its_unused_sections_are_reported() {
     let home = Home::new();
     home.run(&["init"]).exits(0);
     let path = home.run(&["config", "path"]).exits(0).out.trim().to_owned();
@@ -46,7 +46,7 @@ fn what_an_earlier_tool_wrote_is_read_and_its_own_sections_are_named() {
 }
 
 #[test]
-fn a_secret_comes_by_standard_input_and_is_never_shown() {
+fn secret_is_read_from_stdin_and_never_printed() {
     let home = Home::new();
     home.run(&["init"]).exits(0);
     let refused = home.run(&["config", "set", "secrets.hetzner_api_token", SECRET]).exits(2);
@@ -72,7 +72,7 @@ fn a_secret_comes_by_standard_input_and_is_never_shown() {
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_with_its_place_and_nothing_else() {
+fn invalid_config_error_shows_the_position_but_no_other_content() {
     let home = Home::new();
     let text = format!("registry:\n  password: {SECRET}\n  usr: me\n");
     std::fs::write(home.path().join("config.yaml"), text).unwrap();
@@ -84,7 +84,7 @@ fn a_wrong_configuration_is_refused_with_its_place_and_nothing_else() {
 }
 
 #[test]
-fn the_file_is_looked_for_in_a_fixed_order() {
+fn config_file_is_searched_in_a_fixed_order() {
     let home = Home::new();
     let write = |name: &str| {
         let path = home.path().join(name);
@@ -108,9 +108,9 @@ fn the_file_is_looked_for_in_a_fixed_order() {
     assert_eq!(path(&["--config", &other]), other);
 }
 
-/// In the directory of somebody who wants to have this person's tokens.
+/// An attacker who controls the current directory could use a configuration file there to steal the operator's tokens.
 #[test]
-fn a_directory_that_one_stands_in_is_sent_nothing() {
+fn config_in_the_current_directory_cannot_leak_secrets() {
     let home = Home::new();
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     server.set_nonblocking(true).unwrap();
@@ -128,7 +128,7 @@ fn a_directory_that_one_stands_in_is_sent_nothing() {
     run(&["list"]).exits(0);
     let none = run(&["config", "path"]).exits(78);
     assert!(none.err.contains("--config config.yaml"), "{none:?}");
-    // One that is named is looked at first.
+    // A file that is named explicitly is validated before it is used.
     std::fs::write(&file, config("${AWS_SECRET}")).unwrap();
     let strange = run(&["list", "--config", "config.yaml"]).exits(78);
     assert!(strange.err.contains("AWS_SECRET may not stand here"), "{strange:?}");

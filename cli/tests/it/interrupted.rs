@@ -1,16 +1,17 @@
-//! morpheus killed in the middle: run again, it finishes; nothing is doubled and nothing left.
+//! Tests that kill morpheus in the middle of a command. Running it again must finish the work without duplicates or
+//! leftovers.
 
 use std::process::{Child, Command, Stdio};
 
 use crate::kit::{Home, cut, until};
 
-/// Starts a command that nobody reads.
+/// Starts a command and discards its output.
 fn start(command: &mut Command) -> Child {
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("morpheus runs")
 }
 
-/// The moments of a plant or growth to three nodes, as they show from outside. None passes: it may be over sooner
-/// than somebody looks.
+/// Returns conditions that mark the externally visible stages of planting or growing to three nodes. Each stays true
+/// once reached, because the command may finish before the test polls.
 fn moments(home: &Home) -> [Box<dyn Fn() -> bool + '_>; 6] {
     let node = |n: usize| home.state().join(format!("forests/grove/grove-node-{n}"));
     [
@@ -43,13 +44,14 @@ fn fall(home: &Home) {
 }
 
 #[test]
-fn a_plant_that_was_killed_is_finished_by_another() {
+fn killed_plant_is_completed_by_running_it_again() {
     for moment in 0..6 {
         let home = Home::new();
         let plant = start(&mut home.plant(&["medium", "--name", "grove"]));
         until("the moment", || moments(&home)[moment]());
         cut(plant);
-        // Killed before the record stood or after all was done: then it is a new one, or one that is taken.
+        // If the kill came before the record was written, this plants a new forest. If it came after completion, the
+        // name is taken.
         let again = home.planted(&["medium", "--name", "grove"]);
         assert!(again.code == Some(0) || again.err.contains("is there already"), "{again:?}");
         is_whole(&home);
@@ -58,7 +60,7 @@ fn a_plant_that_was_killed_is_finished_by_another() {
 }
 
 #[test]
-fn a_plant_that_was_killed_can_be_taken_down() {
+fn killed_plant_can_be_torn_down() {
     for moment in 2..6 {
         let home = Home::new();
         let plant = start(&mut home.plant(&["medium", "--name", "grove"]));
@@ -69,7 +71,7 @@ fn a_plant_that_was_killed_can_be_taken_down() {
 }
 
 #[test]
-fn a_growth_that_was_killed_is_finished_and_not_doubled() {
+fn killed_grow_is_completed_without_duplicate_nodes() {
     for moment in 2..6 {
         let home = Home::new();
         home.planted(&["--name", "grove"]).exits(0);
@@ -88,7 +90,7 @@ fn a_growth_that_was_killed_is_finished_and_not_doubled() {
 }
 
 #[test]
-fn a_teardown_that_was_killed_is_finished_by_another() {
+fn killed_teardown_is_completed_by_running_it_again() {
     for moment in 0..4 {
         let home = Home::new();
         home.planted(&["medium", "--name", "grove"]).exits(0);
@@ -110,7 +112,7 @@ fn a_teardown_that_was_killed_is_finished_by_another() {
 }
 
 #[test]
-fn a_second_command_on_the_same_forest_is_refused_by_name() {
+fn concurrent_command_on_the_same_forest_is_refused_with_the_holder_pid() {
     let home = Home::new();
     let mut first = home.plant(&["--name", "grove", "--timeout", "600"]);
     let first = start(first.env("FAKE_WARN", "grove-node-1"));

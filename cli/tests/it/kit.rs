@@ -1,4 +1,4 @@
-//! The test kit: morpheus with a home of its own, whose processes end with it.
+//! Test helpers that run morpheus in a temporary home directory, and kill its processes afterwards.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -10,13 +10,13 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A hang detector, not a figure.
+/// A generous timeout that only detects hangs.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A home directory, and what runs below it.
+/// A temporary home directory. Dropping it kills the processes that use it.
 pub(crate) struct Home(TempDir);
 
-/// What a command said.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub(crate) code: Option<i32>,
@@ -30,19 +30,19 @@ impl Said {
         Self { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
-    /// The JSON it printed.
+    /// Parses stdout as JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|err| panic!("{err}: {self:?}"))
     }
 
-    /// The same, after a look at the exit code.
+    /// Asserts the exit code and returns the output.
     pub(crate) fn exits(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
 }
 
-/// The stand-in for forest-agent.
+/// Returns the path of the fake forest-agent.
 pub(crate) fn agent() -> PathBuf {
     let agent = Path::new(env!("CARGO_BIN_EXE_morpheus")).with_file_name("examples").join("fake-agent");
     assert!(agent.exists(), "{} is missing: `cargo test -p morpheus` builds it", agent.display());
@@ -60,12 +60,12 @@ impl Home {
         self.0.path()
     }
 
-    /// The local mode's directory.
+    /// Returns the state directory of the local provider.
     pub(crate) fn state(&self) -> PathBuf {
         self.path().join(".local/state/morpheus/local")
     }
 
-    /// morpheus with these arguments and nothing of the tester's environment.
+    /// Builds a morpheus command with these arguments and a clean environment.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_morpheus"));
         command.args(arguments).env_clear().current_dir(self.path());
@@ -77,7 +77,7 @@ impl Home {
         Said::of(&self.command(arguments).output().expect("morpheus runs"))
     }
 
-    /// `plant local` with stand-ins, and these arguments more.
+    /// Builds a `plant local` command with the fake binaries and these additional arguments.
     pub(crate) fn plant(&self, arguments: &[&str]) -> Command {
         let engine = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-nats-server");
         let mut command = self.command(&["plant", "local", "--engine-binary", engine, "--agent-binary"]);
@@ -89,7 +89,8 @@ impl Home {
         said(&mut self.plant(arguments))
     }
 
-    /// The pids whose command line or environment has `part` of a path below this home.
+    /// Returns the PIDs of processes whose command line or environment mentions the path `part` under the state
+    /// directory.
     pub(crate) fn pids(&self, part: &str) -> Vec<i32> {
         let mark = self.path().join(".local/state").join("morpheus/local").join(part);
         let mark = mark.to_str().expect("a plain path").trim_end_matches('/').to_owned();
@@ -102,7 +103,7 @@ impl Home {
         pids.filter(|pid| holds(*pid, "cmdline") || holds(*pid, "environ")).collect()
     }
 
-    /// The pids of a node's agents.
+    /// Returns the PIDs of a forest's agents.
     pub(crate) fn agents(&self, forest: &str) -> Vec<i32> {
         let is_agent = |pid: &i32| {
             let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -111,14 +112,14 @@ impl Home {
         self.pids(&format!("forests/{forest}/")).into_iter().filter(is_agent).collect()
     }
 
-    /// The registry.
+    /// Reads the local registry as JSON. A missing file yields an empty object.
     pub(crate) fn registry(&self) -> Value {
         let text =
             std::fs::read_to_string(self.state().join("registry.json")).unwrap_or_else(|_| "{}".to_owned());
         serde_json::from_str(&text).expect("the registry parses at every moment")
     }
 
-    /// Nothing of `forest` is left: no process, directory, record or entry.
+    /// Asserts that no process, directory, record, entry or lock file of `forest` remains.
     pub(crate) fn has_nothing_of(&self, forest: &str) {
         assert_eq!(self.pids(&format!("forests/{forest}")), [0; 0]);
         assert!(!self.state().join("forests").join(forest).exists());
@@ -142,15 +143,15 @@ pub(crate) fn said(command: &mut Command) -> Said {
     Said::of(&command.output().expect("morpheus runs"))
 }
 
-/// Kills one process.
+/// Sends SIGKILL to one process.
 pub(crate) fn kill(pid: i32) {
     if let Some(pid) = rustix::process::Pid::from_raw(pid) {
-        // It may be gone.
+        // The process may already have exited.
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
     }
 }
 
-/// Waits for `condition`, with a bound.
+/// Waits for `condition`, and panics on a timeout.
 pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + LONG;
     while !condition() {
@@ -159,7 +160,7 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Kills a running command as a power cut would, and reaps it.
+/// Kills a running command with SIGKILL, and reaps it.
 pub(crate) fn cut(mut child: Child) {
     child.kill().expect("it can be killed");
     child.wait().expect("it can be reaped");

@@ -1,4 +1,4 @@
-//! A local forest from planting to teardown.
+//! Tests of a local forest's lifecycle, from planting to teardown.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -9,7 +9,7 @@ use crate::kit::{Home, cut, kill, run_at_terminal, said, until};
 use crate::schema::check;
 
 #[test]
-fn three_nodes_are_planted_watched_and_taken_down() {
+fn three_node_forest_can_be_planted_inspected_and_torn_down() {
     let home = Home::new();
     let planted = home.planted(&["medium", "--name", "grove", "--json"]).exits(0).json();
     check("action", &planted);
@@ -37,7 +37,7 @@ fn three_nodes_are_planted_watched_and_taken_down() {
 }
 
 #[test]
-fn people_read_tables_and_a_client_url() {
+fn text_output_shows_tables_and_a_client_url() {
     let home = Home::new();
     let planted = home.planted(&["--name", "grove"]).exits(0);
     assert!(
@@ -60,7 +60,7 @@ fn people_read_tables_and_a_client_url() {
 }
 
 #[test]
-fn a_dry_run_tells_everything_and_does_nothing() {
+fn dry_run_reports_the_plan_and_changes_nothing() {
     let home = Home::new();
     let planned = home.planted(&["large", "--name", "grove", "--dry-run", "--json"]).exits(0).json();
     check("action", &planned);
@@ -71,9 +71,9 @@ fn a_dry_run_tells_everything_and_does_nothing() {
 }
 
 #[test]
-fn a_node_that_is_not_healthy_in_time_is_named_with_its_check() {
+fn plant_timeout_names_the_unhealthy_node_and_its_check() {
     let home = Home::new();
-    // Time enough for the other two on a loaded machine.
+    // The timeout leaves enough time for the other two nodes on a loaded machine.
     let mut plant = home.plant(&["medium", "--name", "grove", "--timeout", "15s"]);
     let late = said(plant.env("FAKE_WARN", "grove-node-2")).exits(4);
     assert!(late.err.contains("nodes  2 of 3 are ready"), "{late:?}");
@@ -93,7 +93,7 @@ fn a_node_that_is_not_healthy_in_time_is_named_with_its_check() {
     }
     let status = home.run(&["status", "grove", "--json"]).exits(4).json();
     assert_eq!(status["status"], "warn");
-    // The same again takes it up; a repair starts what does not run.
+    // Running the same command again resumes the plant and restarts the stopped agents.
     for pid in home.agents("grove") {
         kill(pid);
     }
@@ -101,7 +101,7 @@ fn a_node_that_is_not_healthy_in_time_is_named_with_its_check() {
 }
 
 #[test]
-fn an_agent_that_ends_is_told_at_once_with_its_last_words() {
+fn agent_exit_is_reported_immediately_with_its_last_log_line() {
     let home = Home::new();
     let mut plant = home.plant(&["--name", "grove", "--timeout", "600", "--json"]);
     let ended = said(plant.env("FAKE_EXIT", "grove-node-1")).exits(4).json();
@@ -110,7 +110,7 @@ fn an_agent_that_ends_is_told_at_once_with_its_last_words() {
 }
 
 #[test]
-fn forests_grow_and_never_twice_with_one_number() {
+fn grow_adds_the_next_node_numbers_and_auto_adds_none_when_idle() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
     let grown = home.run(&["grow", "grove", "--nodes", "2", "--json"]).exits(0).json();
@@ -121,7 +121,7 @@ fn forests_grow_and_never_twice_with_one_number() {
 }
 
 #[test]
-fn a_loaded_forest_grows_by_itself_up_to_its_limit() {
+fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
     let home = Home::new();
     said(home.plant(&["--name", "grove"]).env("FAKE_CPU", "95")).exits(0);
     let mut auto = home.command(&["grow", "grove", "--auto", "--max-nodes", "2"]);
@@ -131,7 +131,7 @@ fn a_loaded_forest_grows_by_itself_up_to_its_limit() {
         home.run(&["grow", "grove", "--auto", "--max-nodes", "2"]).exits(0).json()["added"],
         json!([])
     );
-    // More would be allowed, and the load is as high; the last growth has to show first.
+    // The limit now allows more nodes and the load is still high, but the cooldown has not passed.
     let auto = |arguments: &[&str]| {
         let mut command = home.command(&[&["grow", "grove", "--auto"], arguments].concat());
         said(command.env("FAKE_CPU", "95")).exits(0)
@@ -143,7 +143,7 @@ fn a_loaded_forest_grows_by_itself_up_to_its_limit() {
 }
 
 #[test]
-fn a_loaded_forest_asks_on_a_terminal_alone() {
+fn grow_offers_to_add_a_node_under_load_only_on_a_terminal() {
     let home = Home::new();
     said(home.plant(&["--name", "grove"]).env("FAKE_CPU", "95")).exits(0);
     let quiet = home.run(&["grow", "grove"]).exits(0);
@@ -159,7 +159,7 @@ fn a_loaded_forest_asks_on_a_terminal_alone() {
 }
 
 #[test]
-fn what_is_dead_is_started_again_and_what_lives_is_left() {
+fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
     let home = Home::new();
     home.planted(&["medium", "--name", "grove"]).exits(0);
     let before = home.agents("grove");
@@ -169,7 +169,7 @@ fn what_is_dead_is_started_again_and_what_lives_is_left() {
     let after = home.agents("grove");
     assert_eq!(after.len(), 3);
     assert!(before[1..].iter().all(|pid| after.contains(pid)));
-    // As after a reboot: nothing runs.
+    // Simulate a reboot by killing every process.
     for pid in home.pids("forests/") {
         kill(pid);
     }
@@ -180,7 +180,7 @@ fn what_is_dead_is_started_again_and_what_lives_is_left() {
 }
 
 #[test]
-fn teardown_ends_the_engine_of_a_dead_agent() {
+fn teardown_stops_the_engine_of_a_dead_agent() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
     kill(home.agents("grove")[0]);
@@ -191,7 +191,7 @@ fn teardown_ends_the_engine_of_a_dead_agent() {
 }
 
 #[test]
-fn forests_stand_side_by_side() {
+fn several_local_forests_are_independent() {
     let home = Home::new();
     let start = |name| {
         home.plant(&["medium", "--name", name]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
@@ -207,7 +207,7 @@ fn forests_stand_side_by_side() {
 }
 
 #[test]
-fn logs_are_shown_by_node_and_time_and_followed() {
+fn logs_can_be_filtered_by_node_and_time_and_followed() {
     let home = Home::new();
     home.planted(&["medium", "--name", "grove"]).exits(0);
     let all = home.run(&["logs", "grove", "--json"]).exits(0).out;

@@ -1,4 +1,4 @@
-//! morpheus as a program, with stand-ins for forest-agent (see examples/fake-agent.rs).
+//! Integration tests of the morpheus binary, with a fake forest-agent (see `examples/fake-agent.rs`).
 
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]

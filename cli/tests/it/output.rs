@@ -5,7 +5,7 @@ use std::fs::File;
 use crate::kit::Home;
 
 #[test]
-fn a_result_that_cannot_be_written_is_a_failure_and_one_that_nobody_reads_is_none() {
+fn stdout_write_error_is_a_failure_but_a_closed_pipe_is_not() {
     let home = Home::new();
     for arguments in
         [&["list"][..], &["list", "--json"], &["--help"], &["--version"], &["completions", "bash"]]

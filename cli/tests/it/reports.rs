@@ -1,4 +1,4 @@
-//! What programs read of every command: the same keys in the same order as ever, with what differs from run to run left out.
+//! Compares the JSON output of the commands with a golden file, including the order of keys.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::kit::{Home, Said};
 
-/// Times, numbers of processes and addresses are others each time.
+/// Replaces the times, PIDs and addresses that differ between runs with placeholders.
 fn settled(value: &mut Value) {
     match value {
         Value::Array(all) => all.iter_mut().for_each(settled),
@@ -31,7 +31,7 @@ fn settled(value: &mut Value) {
 }
 
 #[test]
-fn programs_read_the_same_as_ever() {
+fn json_output_matches_the_golden_file() {
     let home = Home::new();
     let mut found = String::new();
     let mut told = |what: &str, said: Said| {

@@ -1,4 +1,4 @@
-//! JSON outputs against the schemas in docs/schemas.
+//! Validates JSON output against the schemas in `docs/schemas`.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(crate) fn check(name: &str, value: &Value) {
 }
 
 #[test]
-fn a_schema_refuses_what_it_should() {
+fn schema_check_rejects_an_invalid_reason_code() {
     let good = serde_json::json!({"error": {"reason": "usage", "message": "m"}});
     check("error", &good);
     let bad = serde_json::json!({"error": {"reason": "Not Stable", "message": "m"}});

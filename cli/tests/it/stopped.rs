@@ -1,4 +1,5 @@
-//! Commands that are interrupted: they end at once, and say what goes on and how.
+//! Tests that interrupt commands with a signal. They must exit promptly, and print what keeps running and how to
+//! resume.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -12,7 +13,7 @@ fn start(command: &mut Command) -> Child {
     command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("morpheus runs")
 }
 
-/// Interrupts it; what it says, once it has ended by that signal.
+/// Sends the signal, asserts that it terminated the process, and returns the process's stderr.
 fn interrupted(child: Child, signal: Signal) -> String {
     let pid = Pid::from_raw(child.id().cast_signed()).expect("a pid");
     kill_process(pid, signal).expect("it runs");
@@ -22,7 +23,7 @@ fn interrupted(child: Child, signal: Signal) -> String {
     err
 }
 
-/// The command that stands behind `label`.
+/// Returns the rest of the output line that starts with `label`.
 fn told<'a>(said: &'a str, label: &str) -> &'a str {
     said.lines()
         .find_map(|line| line.strip_prefix(label))
@@ -31,7 +32,7 @@ fn told<'a>(said: &'a str, label: &str) -> &'a str {
 }
 
 #[test]
-fn an_interrupted_planting_names_the_commands_that_go_on_and_undo() {
+fn interrupted_plant_prints_working_resume_and_undo_commands() {
     let home = Home::new();
     let mut plant = home.plant(&["medium", "--timeout", "600s"]);
     let plant = start(&mut plant);
@@ -40,7 +41,7 @@ fn an_interrupted_planting_names_the_commands_that_go_on_and_undo() {
     let (next, undo) = (told(&said, "to go on:"), told(&said, "to undo:"));
     let name = undo.strip_prefix("morpheus teardown ").expect(undo).to_owned();
     assert!(next.contains("medium") && next.ends_with(&format!("--name {name}")), "{next}");
-    // As a person would: typed as it stands there.
+    // Run the printed commands verbatim in a shell, as an operator would.
     let typed = |line: &str| {
         let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("a directory");
         let mut shell = Command::new("/bin/sh");
@@ -55,10 +56,10 @@ fn an_interrupted_planting_names_the_commands_that_go_on_and_undo() {
 }
 
 #[test]
-fn who_waits_for_the_registry_is_interrupted_all_the_same() {
+fn command_waiting_for_the_registry_lease_can_be_interrupted() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
-    // Of a host that nobody can ask: it is waited for a minute.
+    // The holder of this lease cannot be checked for liveness, so morpheus would wait a minute for it.
     let lease = home.state().join(".registry.lease");
     until("the lease is free", || std::fs::create_dir(&lease).is_ok());
     std::fs::write(lease.join("0123456789abcdef0123456789abcdef"), "{}").unwrap();

@@ -1,10 +1,10 @@
-//! What is said about command lines that lead nowhere.
+//! Tests of usage errors and other command-line behaviour.
 
 use crate::kit::{Home, agent};
 use crate::schema::check;
 
 #[test]
-fn without_a_word_and_a_configuration_both_ways_are_shown() {
+fn plant_without_a_target_or_config_lists_the_targets() {
     let home = Home::new();
     let said = home.run(&["plant"]).exits(2);
     assert!(
@@ -16,7 +16,7 @@ fn without_a_word_and_a_configuration_both_ways_are_shown() {
 }
 
 #[test]
-fn a_forest_in_the_cloud_needs_what_is_told() {
+fn plant_cloud_reports_each_missing_setting() {
     let home = Home::new();
     let reason = |code: i32| {
         let said = home.run(&["plant", "cloud", "--json"]).exits(code).json();
@@ -41,7 +41,7 @@ fn a_forest_in_the_cloud_needs_what_is_told() {
 }
 
 #[test]
-fn what_is_wrong_with_the_set_up_is_told_with_the_fix() {
+fn check_reports_setup_problems_with_their_fixes() {
     let home = Home::new();
     let said = home.run(&["check", "--json"]).exits(1).json();
     check("setup-check", &said);
@@ -63,7 +63,7 @@ fn what_is_wrong_with_the_set_up_is_told_with_the_fix() {
 }
 
 #[test]
-fn what_is_unknown_is_named_with_what_is_near() {
+fn unknown_forest_or_command_gets_a_suggestion() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
     for command in ["status", "grow", "logs", "teardown"] {
@@ -77,7 +77,7 @@ fn what_is_unknown_is_named_with_what_is_near() {
 }
 
 #[test]
-fn a_forest_that_was_chosen_need_not_be_named() {
+fn default_forest_does_not_have_to_be_named() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
     assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove", "there is no other");
@@ -95,7 +95,7 @@ fn a_forest_that_was_chosen_need_not_be_named() {
 }
 
 #[test]
-fn mistakes_are_json_where_that_was_asked_for() {
+fn usage_errors_are_json_when_requested() {
     let home = Home::new();
     for wrong in
         [&["plnt", "--json"][..], &["plant", "local", "--name", "Grove", "--json"], &["grow", "--json"]]
@@ -107,10 +107,10 @@ fn mistakes_are_json_where_that_was_asked_for() {
 }
 
 #[test]
-fn programs_that_are_missing_are_named_with_a_way_to_get_them() {
+fn missing_binaries_are_reported_with_advice() {
     let home = Home::new();
     let said = home.run(&["plant", "local", "--agent-binary", "/bin/true"]);
-    // A machine of a developer may have a nats-server in /usr/bin.
+    // A developer's machine may have a nats-server in `/usr/bin`.
     assert!(["nats-server/releases", "no forest-agent"].iter().any(|why| said.err.contains(why)), "{said:?}");
     let said = home.run(&["plant", "local", "--agent-binary", "nothing-here"]).exits(1);
     assert!(said.err.contains("nothing-here does not exist"), "{said:?}");
@@ -118,7 +118,7 @@ fn programs_that_are_missing_are_named_with_a_way_to_get_them() {
 }
 
 #[test]
-fn programs_that_are_none_are_refused_before_anything_is_done() {
+fn wrong_binaries_are_refused_before_any_change() {
     let home = Home::new();
     let agent = agent();
     let refused = |args: &[&str], reason: &str| {
@@ -137,7 +137,7 @@ fn programs_that_are_none_are_refused_before_anything_is_done() {
 }
 
 #[test]
-fn a_network_that_somebody_listens_in_is_passed_over() {
+fn loopback_network_with_a_listener_is_skipped() {
     let home = Home::new();
     let ip = || {
         let planned = home.planted(&["--name", "grove", "--dry-run", "--json"]).exits(0).json();
@@ -150,14 +150,14 @@ fn a_network_that_somebody_listens_in_is_passed_over() {
 }
 
 #[test]
-fn completions_are_a_script() {
+fn completions_prints_a_shell_script() {
     let home = Home::new();
     assert!(home.run(&["completions", "bash"]).exits(0).out.contains("_morpheus"));
     check("completions", &home.run(&["completions", "zsh", "--json"]).exits(0).json());
 }
 
 #[test]
-fn the_version_is_told_by_a_command_too() {
+fn version_command_matches_the_version_flag() {
     let home = Home::new();
     assert_eq!(home.run(&["version"]).exits(0).out, home.run(&["--version"]).exits(0).out);
     check("version", &home.run(&["version", "--json"]).exits(0).json());

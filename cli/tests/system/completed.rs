@@ -1,11 +1,11 @@
-//! What bash completes: the script of `morpheus completions bash`, sourced by a real one.
+//! Tests of the script from `morpheus completions bash`, sourced by a real bash.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::kit::Home;
 
-/// What is offered for the last of these words, but for options.
+/// Returns the completions for the last of these words, excluding options.
 fn offered(home: &Home, words: &[&str]) -> Vec<String> {
     let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("a directory");
     let script = format!(
@@ -29,7 +29,7 @@ fn offered(home: &Home, words: &[&str]) -> Vec<String> {
 
 #[test]
 #[ignore = "needs bash: make test-system"]
-fn forests_and_nodes_are_completed_and_nothing_that_nobody_types() {
+fn bash_completes_commands_forests_and_nodes_but_not_hidden_commands() {
     let home = Home::new();
     assert_eq!(offered(&home, &["morpheus", "status", "g"]), [""; 0]);
     assert!(!home.state().exists(), "a look makes nothing");

@@ -4,8 +4,8 @@ use std::process::{Command, Output, Stdio};
 
 use crate::kit::Home;
 
-/// Runs `script` where the state directory is a file system of `size`, seen by nobody else. `morpheus` and `plant` are
-/// commands there, and `fill` leaves no room in it.
+/// Runs `script` in a private mount namespace in which the state directory is a tmpfs of `size`. The script can call
+/// `morpheus`, `plant`, and `fill`, which uses up all free space.
 fn on_a_small_disk(home: &Home, size: &str, script: &str) -> Output {
     let plant = home.plant(&[]);
     let words: Vec<String> = std::iter::once(plant.get_program())
@@ -30,7 +30,7 @@ fn on_a_small_disk(home: &Home, size: &str, script: &str) -> Output {
 
 #[test]
 #[ignore = "needs root to mount a file system: make test-system"]
-fn planting_on_a_full_disk_says_so() {
+fn plant_on_a_full_disk_reports_the_lack_of_space() {
     let home = Home::new();
     let said = on_a_small_disk(&home, "1m", "fill; plant --name grove");
     let err = String::from_utf8_lossy(&said.stderr);
@@ -41,7 +41,7 @@ fn planting_on_a_full_disk_says_so() {
 
 #[test]
 #[ignore = "needs root to mount a file system: make test-system"]
-fn a_forest_that_fills_its_disk_is_taken_down() {
+fn teardown_succeeds_on_a_full_disk() {
     let home = Home::new();
     let script = "plant medium --name grove >&2; fill; morpheus teardown grove --yes; rm $state/filled; morpheus list --json";
     let said = on_a_small_disk(&home, "64m", script);

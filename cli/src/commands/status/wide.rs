@@ -1,4 +1,4 @@
-//! `status -o wide`: what else is known of each node, and who has which stream.
+//! `status -o wide`: details of each node, and the placement of each stream.
 
 use forest_core::health::{self, JetStreamReport, StreamReport, streams};
 use forest_core::id::NodeId;
@@ -7,10 +7,10 @@ use forest_core::size;
 use crate::forest::probe::Look;
 use crate::ui::table::{or_dash, table};
 
-/// No name is shown with more characters.
+/// Maximum number of characters shown of a stream name.
 const LONGEST: usize = 40;
 
-/// Two tables, the second where there are streams.
+/// Renders the node table, followed by the stream table if there are streams.
 pub(super) fn text(looks: &[Look]) -> String {
     let reports = || looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
     let leader = reports().find_map(|report| report.leader.as_deref());
@@ -53,7 +53,8 @@ fn node(look: &Look, leader: Option<&str>) -> Vec<String> {
     ]
 }
 
-/// `silent`: nodes that do not answer, whatever the others still believe of their copies.
+/// Returns the table row of a stream. Unreachable nodes are marked as such, even if the other nodes still report their
+/// replicas as current.
 fn stream(stream: &StreamReport, silent: &[&NodeId]) -> Vec<String> {
     let is_silent = |node: &str| silent.iter().any(|silent| silent.as_str() == node);
     let copies = stream.copies.iter().map(|copy| match (copy.current, copy.lag) {
@@ -76,7 +77,7 @@ fn stream(stream: &StreamReport, silent: &[&NodeId]) -> Vec<String> {
     ]
 }
 
-/// Names of streams may have 255 characters.
+/// Truncates a stream name, which can be up to 255 characters long.
 fn short(name: &str) -> String {
     match name.char_indices().nth(LONGEST) {
         Some((end, _)) => format!("{}…", &name[..end]),
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_that_is_behind_says_by_how_much() {
+    fn stream_row_shows_replica_lag_and_unreachable_nodes() {
         let copy = |node: &str, current, lag| CopyReport { node_id: node.to_owned(), current, lag };
         let told = StreamReport {
             name: "ORDERS".to_owned(),

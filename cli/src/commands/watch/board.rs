@@ -1,4 +1,4 @@
-//! What a person looks at who watches, and what keys do to it. Pure: looks, events and keys come in.
+//! The state of the dashboard. It is updated by probe results, events and key presses, and does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -14,34 +14,34 @@ use crate::commands::events::merged;
 use crate::forest::probe::{Event, Look};
 use crate::forest::report::Absent;
 
-/// So many looks are remembered: one a second.
+/// Number of samples kept per node, at one sample per second.
 const PAST: usize = 300;
-/// So many lines of a log.
+/// Number of log lines kept.
 const LINES: usize = 1000;
 
-/// What was measured at one look; `None`: nobody answered.
+/// The measurements of one probe. A field is `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Sample {
-    /// In percent of one core.
+    /// CPU load, in percent of one core.
     pub(super) cpu: Option<f64>,
-    /// In MB.
+    /// Memory use, in MB.
     pub(super) memory: Option<f64>,
-    /// That the server takes in, a second.
+    /// Messages received by the server per second.
     pub(super) messages: Option<f64>,
-    /// Of its agent to its NATS and back, in ms.
+    /// Round-trip time from the agent to its NATS server, in milliseconds.
     pub(super) round_trip: Option<f64>,
 }
 
 #[derive(Debug)]
 pub(super) struct Watched {
     pub(super) look: Look,
-    /// The newest last.
+    /// Recent samples, oldest first.
     pub(super) past: VecDeque<Sample>,
-    /// How many messages there were, and when.
+    /// The time and value of the last reading of the server's message counter.
     counted: Option<(Instant, u64)>,
 }
 
-/// By what nodes are in order.
+/// The sort order of the node table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Sort {
     #[default]
@@ -55,20 +55,20 @@ pub(super) enum Sort {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Page {
-    /// All nodes, and what changes.
+    /// The table of all nodes, and the recent events.
     #[default]
     Forest,
-    /// The checks of one, and its load.
+    /// The checks and load charts of one node.
     Node,
-    /// What one writes.
+    /// The log of one node.
     Log,
 }
 
-/// What the board cannot do itself.
+/// An action that a key press requests from the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Order {
     End,
-    /// The log of this node is wanted.
+    /// Start following the log of this node.
     Follow(NodeId),
     Unfollow,
 }
@@ -79,11 +79,11 @@ pub(super) struct Board {
     pub(super) sort: Sort,
     pub(super) page: Page,
     pub(super) log: VecDeque<String>,
-    /// Those that cannot be asked.
+    /// Nodes without a known address.
     pub(super) absent: Vec<Absent>,
     nodes: Vec<Watched>,
     heard: Heard,
-    /// The node that keys are about.
+    /// The selected node.
     chosen: Option<NodeId>,
 }
 
@@ -114,18 +114,18 @@ impl Board {
         }
     }
 
-    /// Forgets all nodes but these.
+    /// Removes the nodes that are not in the given set.
     pub(super) fn keep(&mut self, nodes: &Nodes) {
         self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.look.target.node));
         self.absent.clone_from(&nodes.absent);
     }
 
-    /// Do the nodes know others than those that are watched?
+    /// Returns whether the nodes report a different set of peers than the one being watched.
     pub(super) fn has_others(&self) -> bool {
         feed::has_others(self.nodes.iter().map(|node| &node.look), &self.absent)
     }
 
-    /// One more line of the log that is followed; that of another node comes too late.
+    /// Appends a line to the followed log. Late lines from a previously selected node are dropped.
     pub(super) fn write(&mut self, node: &NodeId, line: String) {
         if self.page != Page::Log || self.chosen.as_ref() != Some(node) {
             return;
@@ -136,10 +136,10 @@ impl Board {
         }
     }
 
-    /// All nodes, in the order that is wanted.
+    /// Returns all nodes in the selected sort order.
     pub(super) fn nodes(&self) -> Vec<&Watched> {
         let mut nodes: Vec<_> = self.nodes.iter().collect();
-        // What is not known goes last.
+        // Nodes without a measurement sort last.
         let most = |of: fn(&Sample) -> Option<f64>| {
             let value = move |node: &&Watched| of(&node.last()).unwrap_or(-1.0);
             move |a: &&Watched, b: &&Watched| value(b).total_cmp(&value(a))
@@ -157,13 +157,13 @@ impl Board {
         nodes
     }
 
-    /// Which of [`Self::nodes`] keys are about.
+    /// Returns the index of the selected node in [`Self::nodes`].
     pub(super) fn chosen(&self) -> usize {
         let is_chosen = |node: &&Watched| Some(&node.look.target.node) == self.chosen.as_ref();
         self.nodes().iter().position(is_chosen).unwrap_or_default()
     }
 
-    /// The last `most` changes of all nodes, the newest first.
+    /// Returns the latest `most` events of all nodes, newest first.
     pub(super) fn events(&self, most: usize) -> Vec<(&str, Event)> {
         let last = self.heard.last(most).map(|(node, event)| (node, event.clone())).collect();
         let mut last = merged(last, None);
@@ -202,7 +202,7 @@ impl Board {
         self.follow()
     }
 
-    /// From now on keys are about this node, wherever it goes.
+    /// Pins the selection to the highlighted node, so that it follows that node when the order changes.
     fn choose(&mut self) -> Option<NodeId> {
         let node = self.nodes().get(self.chosen())?.look.target.node.clone();
         self.chosen = Some(node.clone());
@@ -218,7 +218,7 @@ impl Board {
 }
 
 impl Sort {
-    /// What the column is called by which nodes are in order.
+    /// Returns the header of the column that the table is sorted by.
     pub(super) fn column(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -256,7 +256,7 @@ impl Watched {
         let counted = look.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
         let rate = |((then, before), (now, count)): ((Instant, u64), (Instant, u64))| {
             let seconds = now.duration_since(then).as_secs_f64();
-            // A server that was restarted counts from the beginning.
+            // A server restart resets the counter, so a decrease yields no rate.
             Some(f64::from(u32::try_from(count.checked_sub(before)?).ok()?) / seconds.max(0.001))
         };
         let round_trip = look
@@ -293,7 +293,7 @@ pub(super) mod tests {
         Look { target: Target::at(node, ip), health: Err(silent.clone()), varz: varz.ok_or(silent) }
     }
 
-    /// Three nodes, seen twice; the third is dead.
+    /// Returns a dashboard with two samples of three nodes, the third of which is down.
     pub(in crate::commands::watch) fn board() -> Board {
         let (mut board, now) = (Board::new("grove", Vec::new()), Instant::now());
         for (seconds, messages) in [(0, 100), (2, 300)] {
@@ -307,7 +307,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn messages_are_counted_a_second_and_a_gap_is_one() {
+    fn message_rate_is_per_second_and_absent_for_an_unreachable_node() {
         let board = board();
         let last: Vec<_> = board.nodes().iter().map(|node| node.last().messages).collect();
         assert_eq!(last, [Some(100.0), Some(0.0), None]);
@@ -315,7 +315,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn keys_stay_with_a_node_when_the_order_changes() {
+    fn selection_follows_its_node_when_the_sort_order_changes() {
         let mut board = board();
         assert_eq!(board.chosen(), 0);
         assert_eq!(board.press(KeyCode::Down), None);
@@ -337,7 +337,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nodes_that_have_left_are_forgotten() {
+    fn nodes_that_have_left_are_removed() {
         let mut board = board();
         board.press(KeyCode::Down);
         let rest = board.nodes()[0].look.target.clone();

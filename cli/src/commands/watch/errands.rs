@@ -1,5 +1,7 @@
-//! Between the screen and the rest. The screen has a task of its own, so that keys are heard at any moment; what may take long,
-//! as reading a registry that lies on a server, is done for it meanwhile.
+//! Connects the dashboard to its background work.
+//!
+//! The screen runs in its own task, so that it always responds to keys. Slow operations, such as reading a remote
+//! registry, run outside that task.
 
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
@@ -16,22 +18,22 @@ use crate::failure::Failure;
 use crate::forest::probe::Http;
 use crate::ui::screen::{Keys, Screen};
 
-/// So often the registry is asked at most whether nodes have come or gone.
+/// Minimum interval between registry reads that look for added or removed nodes.
 const LOCATING: Duration = Duration::from_secs(10);
-/// So many lines of a log are drawn at once.
+/// Maximum number of log lines taken in per redraw.
 const LINES: usize = 200;
 
-/// What the screen has others do.
+/// A request from the screen task for background work.
 enum Errand {
     Locate,
     Follow(NodeId),
     Unfollow,
 }
 
-/// What came of it.
+/// A result of background work.
 pub(super) enum Found {
     Nodes(Nodes),
-    /// That a node wrote.
+    /// A log line of a node.
     Line(NodeId, String),
 }
 
@@ -48,7 +50,7 @@ pub(super) async fn run(
     let board = Board::new(forest, nodes.absent.clone());
     let picture = Picture { board, feed: Feed::of(&http, &nodes.targets), http, nodes, ask, told };
     let mut picture = tokio::spawn(picture.show(terminal, interrupted));
-    // What hands on the log of a node, while somebody reads it.
+    // The future that forwards a node's log while the log page is open.
     let mut writing: Pin<Box<dyn Future<Output = Found> + '_>> = Box::pin(pending());
     loop {
         tokio::select! {
@@ -56,7 +58,7 @@ pub(super) async fn run(
             Some(errand) = asked.recv() => match errand {
                 Errand::Locate => {
                     if let Some(nodes) = ground.nodes().await {
-                        // The screen may have ended.
+                        // The screen task may have exited.
                         let _ = tell.send(Found::Nodes(nodes));
                     }
                 }
@@ -87,7 +89,7 @@ struct Picture {
 }
 
 impl Picture {
-    /// Until somebody has seen enough.
+    /// Draws the dashboard and handles input until the operator quits.
     async fn show(
         mut self,
         (mut screen, mut keys): (Screen, Keys),
@@ -100,7 +102,7 @@ impl Picture {
             tokio::select! {
                 () = &mut interrupted => return Ok(()),
                 key = keys.next() => match key.map(|key| self.board.press(key)) {
-                    // The terminal is gone.
+                    // `None` means that the terminal was closed.
                     None | Some(Some(Order::End)) => return Ok(()),
                     Some(Some(Order::Follow(node))) => self.has_done(Errand::Follow(node)),
                     Some(Some(Order::Unfollow)) => self.has_done(Errand::Unfollow),
@@ -119,7 +121,7 @@ impl Picture {
     }
 
     fn has_done(&self, errand: Errand) {
-        // Who does it outlives the screen.
+        // The receiver outlives the screen task.
         let _ = self.ask.send(errand);
     }
 

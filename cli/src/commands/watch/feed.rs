@@ -1,4 +1,4 @@
-//! What is heard of the nodes: how they are, once a second, and each change as it comes.
+//! The live data of the dashboard: a probe of all nodes every second, and each node's events as they occur.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,15 +17,15 @@ const LOOK: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(5);
 
 pub(super) enum News {
-    /// All nodes at one moment.
+    /// The results of one probe of all nodes.
     Looks(Vec<Look>),
-    /// What had changed on one when it was asked; some of it may be known already.
+    /// The event history of a node, fetched on connecting. It may repeat known events.
     Before(NodeId, Vec<Event>),
-    /// What has just changed; this too.
+    /// A live event of a node. It may repeat an event from the history.
     Change(NodeId, Event),
 }
 
-/// Dropped, it asks nobody any more.
+/// A stream of probe results and events. Dropping it stops all requests.
 pub(super) struct Feed {
     news: mpsc::Receiver<News>,
     _asking: JoinSet<()>,
@@ -49,7 +49,7 @@ impl Feed {
 
 async fn look(http: Http, targets: Vec<Target>, tell: mpsc::Sender<News>) {
     let mut moments = interval(LOOK);
-    // A node that hangs holds up a look; the looks that it cost are not made up for.
+    // A hung node delays a probe. Do not catch up on the missed ticks afterwards.
     moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         moments.tick().await;
@@ -61,7 +61,7 @@ async fn look(http: Http, targets: Vec<Target>, tell: mpsc::Sender<News>) {
 
 async fn listen(http: Http, target: Target, tell: mpsc::Sender<News>) {
     loop {
-        // First: what changes meanwhile is told twice, not never.
+        // Subscribe before fetching the history, so that an event in between is duplicated instead of lost.
         let changes = http.changes(&target).await;
         if let Ok(before) = http.events(&target).await
             && tell.send(News::Before(target.node.clone(), before)).await.is_err()
@@ -79,7 +79,7 @@ async fn listen(http: Http, target: Target, tell: mpsc::Sender<News>) {
     }
 }
 
-/// Do the nodes know others than those that are watched, or that are known to be `absent`?
+/// Returns whether the set of nodes in the health reports differs from the watched and `absent` nodes.
 pub(super) fn has_others<'a>(looks: impl IntoIterator<Item = &'a Look>, absent: &[Absent]) -> bool {
     let mut watched: BTreeSet<_> = absent.iter().map(|absent| absent.node_id.as_str()).collect();
     let mut named = BTreeSet::new();
@@ -93,19 +93,19 @@ pub(super) fn has_others<'a>(looks: impl IntoIterator<Item = &'a Look>, absent: 
     !named.is_empty() && named != watched
 }
 
-/// What each node has told.
+/// The events received from each node, without duplicates.
 #[derive(Debug, Default)]
 pub(super) struct Heard(BTreeMap<NodeId, Vec<Event>>);
 
 impl Heard {
-    /// As many as an agent keeps.
+    /// Number of events kept per node, which matches the agent's own limit.
     const KEPT: usize = 500;
 
     pub(super) fn knows(&self, node: &NodeId) -> bool {
         self.0.contains_key(node)
     }
 
-    /// Those that were not heard before.
+    /// Records the events and returns those that are new.
     pub(super) fn new_ones(&mut self, node: &NodeId, events: Vec<Event>) -> Vec<Event> {
         let known = self.0.entry(node.clone()).or_default();
         let new: Vec<_> = events.into_iter().filter(|event| !known.contains(event)).collect();
@@ -114,7 +114,7 @@ impl Heard {
         new
     }
 
-    /// The last `most` of each node.
+    /// Returns the latest `most` events of each node.
     pub(super) fn last(&self, most: usize) -> impl Iterator<Item = (&str, &Event)> {
         let last = move |events: &'_ [Event]| events.len().saturating_sub(most);
         self.0
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_twice_is_heard_once() {
+    fn duplicate_events_are_dropped_and_history_is_bounded() {
         let event = |n: usize| Event { time: n.to_string(), ..Event::default() };
         let (mut heard, node) = (Heard::default(), "a".parse().unwrap());
         assert_eq!(heard.new_ones(&node, vec![event(1), event(2)]).len(), 2);

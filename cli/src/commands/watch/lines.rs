@@ -1,4 +1,4 @@
-//! Where no screen can be drawn: each change as a line, for a pipe or a program.
+//! Line output for `watch` when it cannot draw a dashboard: one line per change, for pipes and programs.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::forest::probe::{Event, Look};
 use crate::ui::Ui;
 
-/// After so many looks the registry may be asked again whether nodes have come or gone.
+/// Minimum number of probes between registry reads that look for added or removed nodes.
 const LOOKS: usize = 10;
 
 pub(super) async fn tell(
@@ -46,7 +46,7 @@ pub(super) async fn tell(
                 looks.iter().filter_map(|look| verdicts.new_one(look)).collect()
             }
             News::Before(node, events) => {
-                // What was before the first look is told by `morpheus events`.
+                // Skip the history from before the watch began. `morpheus events` shows it.
                 let is_first = !heard.knows(&node);
                 let missed = heard.new_ones(&node, events);
                 missed.into_iter().filter(|_| !is_first).map(|event| (node.clone(), event)).collect()
@@ -64,12 +64,12 @@ pub(super) async fn tell(
     }
 }
 
-/// How each node was when it was told last.
+/// The last printed health status and reason of each node.
 #[derive(Default)]
 struct Verdicts(BTreeMap<NodeId, (&'static str, String)>);
 
 impl Verdicts {
-    /// How a node is, as it is seen from here, where that is news.
+    /// Returns a health event if the probed status or reason of the node has changed.
     fn new_one(&mut self, look: &Look) -> Option<(NodeId, Event)> {
         let (node, now) = (look.target.node.clone(), words(look));
         if self.0.insert(node.clone(), now.clone()) == Some(now.clone()) {

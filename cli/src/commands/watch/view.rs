@@ -1,4 +1,4 @@
-//! Draws the board. What nodes said is made harmless on the way, as everywhere.
+//! Draws the dashboard. Text that comes from nodes is sanitized first.
 
 use forest_core::health::{Check, CheckName, Status};
 use forest_core::reason::ReasonCode;
@@ -13,7 +13,7 @@ use crate::commands::events::line;
 use crate::commands::status::{word, words};
 use crate::plain;
 
-/// What a column is called, and how wide it is; the first ones are left where there is no room for all.
+/// The header and width of each column. On a narrow terminal, columns are dropped from the right.
 const COLUMNS: [(&str, u16); 8] = [
     ("health", 11),
     ("cpu %", 6),
@@ -24,7 +24,7 @@ const COLUMNS: [(&str, u16); 8] = [
     ("ms", 6),
     ("version", 10),
 ];
-/// Where the curve of the load is.
+/// Index of the column with the CPU sparkline.
 const CURVE: usize = 2;
 const GAP: u16 = 2;
 
@@ -51,7 +51,7 @@ pub(super) fn draw(board: &Board, frame: &mut Frame<'_>) {
     }
 }
 
-/// The end of the log, cut where the terminal ends: all of a line can be read.
+/// Returns the end of the log, wrapped at the terminal width so that whole lines are readable.
 fn written(board: &Board, area: Rect) -> Vec<Line<'static>> {
     let (width, height) = (usize::from(area.width).max(1), usize::from(area.height));
     let mut rows = Vec::new();
@@ -62,7 +62,7 @@ fn written(board: &Board, area: Rect) -> Vec<Line<'static>> {
     rows.split_off(rows.len().saturating_sub(height))
 }
 
-/// What others said, on one line.
+/// Sanitizes untrusted text and joins it into one line.
 fn shown(text: &str) -> String {
     plain::text(&plain::line(text)).into_owned()
 }
@@ -138,7 +138,7 @@ fn table_of(board: &Board, nodes: &[&Watched], frame: &mut Frame<'_>, area: Rect
         let is_sorted = head == board.sort.column();
         frame.render_widget(if is_sorted { name.bold().underlined() } else { name.dim() }, *cell);
     }
-    // The chosen one is always on the screen.
+    // Scroll so that the selected node is always visible.
     let room = usize::from(area.height.saturating_sub(1)).max(1);
     let first = (board.chosen() + 1).saturating_sub(room);
     for ((n, node), row) in nodes.iter().enumerate().skip(first).zip(rows) {
@@ -154,7 +154,7 @@ fn table_of(board: &Board, nodes: &[&Watched], frame: &mut Frame<'_>, area: Rect
     }
 }
 
-/// `None`: its name; else what is in this column.
+/// Returns the text of a cell. The column `None` is the node name.
 fn text_of(node: &Watched, column: Option<usize>) -> Span<'static> {
     let (last, load) = (node.last(), node.look.load());
     let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
@@ -173,7 +173,8 @@ fn text_of(node: &Watched, column: Option<usize>) -> Span<'static> {
     }
 }
 
-/// The newest at the right; where nobody answered is a dot. Its top is the most of what is seen, and `least` at least.
+/// Builds a sparkline with the newest sample on the right and a dot for each missing one. It is scaled to the largest
+/// visible value, but at least to `least`.
 fn curve(node: &Watched, area: Rect, of: impl Fn(&Sample) -> Option<f64>, least: f64) -> Sparkline<'static> {
     let seen = node.past.iter().rev().take(usize::from(area.width));
     let seen: Vec<_> = seen.map(|sample| of(sample).map(whole)).collect();
@@ -181,7 +182,7 @@ fn curve(node: &Watched, area: Rect, of: impl Fn(&Sample) -> Option<f64>, least:
     Sparkline::default().data(seen).max(most).direction(RenderDirection::RightToLeft).absent_value_symbol("·")
 }
 
-/// In thousandths, for whole numbers alone are drawn.
+/// Converts a value to thousandths, because a sparkline takes only integers.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -191,7 +192,7 @@ fn whole(value: f64) -> u64 {
     (value * 1000.0) as u64
 }
 
-/// A name, how it is measured, and the least that fills its curve.
+/// A chart: its label, the function that reads its value, and its minimum full-scale value.
 type Measured = (&'static str, fn(&Sample) -> Option<f64>, f64);
 
 const MEASURED: [Measured; 4] = [
@@ -201,7 +202,7 @@ const MEASURED: [Measured; 4] = [
     ("NATS and back, ms", |sample| sample.round_trip, 5.0),
 ];
 
-/// One node: its checks, and its last minutes.
+/// Draws the page of one node: its checks, and charts of the last few minutes.
 fn one(node: &Watched, frame: &mut Frame<'_>, area: Rect) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, curves] = Layout::vertical(rows).areas(area);
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forest_fits_any_terminal() {
+    fn forest_page_adapts_to_any_terminal_size() {
         let board = board();
         let wide = screen(&board, 100, 20);
         for part in
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_tells_why_and_its_log_ends_with_the_newest() {
+    fn node_page_shows_rates_and_log_page_shows_the_newest_lines_sanitized() {
         let mut board = board();
         board.press(KeyCode::Enter);
         let node = screen(&board, 100, 20);

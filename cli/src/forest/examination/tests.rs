@@ -14,7 +14,7 @@ fn node(n: u8) -> NodeId {
     format!("grove-node-{n}").parse().unwrap()
 }
 
-/// One of three nodes that are well.
+/// Returns the probe result of a healthy node in a forest of three.
 fn look(n: u8) -> Look {
     let check = |name: CheckName| {
         let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "well"});
@@ -44,14 +44,14 @@ fn ails(look: &mut Look, name: CheckName, status: Status, reason: Reason) {
     check.output = format!("something is wrong; {}", reason.remedy());
 }
 
-/// Its machine is gone, and the others miss it.
+/// Simulates the loss of a node's machine, which its peers notice.
 fn dies(looks: &mut [Look], n: usize) {
     looks[n].health = Err("refused".to_owned());
     looks[n].varz = Err("refused".to_owned());
     is_missed(looks, n);
 }
 
-/// It has no engine for this reason, and the others miss it.
+/// Simulates an engine that is down for `reason`, which its peers notice.
 fn engine_fails(looks: &mut [Look], n: usize, reason: Reason) {
     ails(&mut looks[n], EngineProcess, Fail, reason);
     ails(&mut looks[n], NatsServer, Fail, Reason::NatsUnreachable);
@@ -79,7 +79,8 @@ fn findings(looks: &[Look]) -> Vec<Finding> {
 
 type Fault = fn(&mut [Look]);
 
-/// What happens, how many things there are to do then, and the reason of the first; empty: it has none.
+/// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
+/// none).
 const FAULTS: &[(&str, Fault, usize, &str)] = &[
     ("a machine is gone", |all| dies(all, 1), 1, "agent_unreachable"),
     (
@@ -224,7 +225,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
 ];
 
 #[test]
-fn of_each_fault_the_cause_comes_first_and_its_consequences_not_at_all() {
+fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
     for (what, fault, count, reason) in FAULTS {
         let mut looks = [1, 2, 3].map(look);
         fault(&mut looks);
@@ -236,7 +237,7 @@ fn of_each_fault_the_cause_comes_first_and_its_consequences_not_at_all() {
 }
 
 #[test]
-fn a_stream_that_nobody_leads_is_told_where_nothing_else_explains_it() {
+fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
     let mut looks = vec![look(1), look(2), look(3)];
     for look in &mut looks {
         report(look).leader = Some("grove-node-1".to_owned());
@@ -254,7 +255,7 @@ fn a_stream_that_nobody_leads_is_told_where_nothing_else_explains_it() {
 }
 
 #[test]
-fn all_that_have_the_same_are_named_together() {
+fn nodes_with_the_same_problem_share_one_finding() {
     let mut looks = [1, 2, 3].map(look);
     looks.iter_mut().for_each(|look| ails(look, ShareMounted, Warn, Reason::ShareHung));
     let found = findings(&looks);
@@ -262,7 +263,7 @@ fn all_that_have_the_same_are_named_together() {
 }
 
 #[test]
-fn clocks_and_versions_that_differ_are_told() {
+fn clock_skew_and_mixed_versions_are_reported() {
     assert_eq!(findings(&[1, 2, 3].map(look)), []);
     let mut looks = [1, 2].map(look);
     report(&mut looks[1]).release_id = "0.2.0".to_owned();
@@ -282,7 +283,7 @@ fn clocks_and_versions_that_differ_are_told() {
 }
 
 #[test]
-fn what_every_start_goes_through_is_said_in_a_few_words() {
+fn normal_startup_states_get_short_progress_messages() {
     let said = |step: &str, ill: Option<(CheckName, Reason)>| {
         let mut node = look(1);
         if let Some((check, reason)) = ill {

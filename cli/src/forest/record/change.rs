@@ -1,4 +1,4 @@
-//! The changes to a forest's record. Each gives the registry afterwards; `None` where nothing changes.
+//! Pure changes to a forest record. Each returns the new registry, or `None` if nothing changes.
 
 use std::collections::BTreeSet;
 
@@ -10,30 +10,30 @@ use jiff::Timestamp;
 use super::{Gifts, Monitoring, Network, Plan, Programs, Status, Worker, size, taken};
 use crate::failure::Failure;
 
-/// The registry afterwards; the plan; the nodes to be worked on.
+/// The result of a change: the new registry, the forest record, and the nodes to provision.
 pub type Change<P> = (Option<Registry>, Plan<P>, Vec<NodeId>);
 
-/// What a new forest is to be.
+/// The settings of a new forest.
 #[derive(Debug, Clone)]
 pub struct Request<P> {
     pub provider: &'static str,
     pub location: String,
-    /// How many nodes, at least 1.
+    /// The number of nodes, at least 1.
     pub count: u8,
-    /// The mark of a new planting; empty on this machine.
+    /// The unique ID of this forest instance. It is empty for a local forest.
     pub planting: String,
-    /// Its addresses, where it is on this machine.
+    /// The loopback network of a local forest.
     pub network: Option<Network>,
-    /// What the nodes are to run.
+    /// The binaries that the nodes will run.
     pub programs: P,
-    /// Who may ask its engines how they are.
+    /// The access policy for the engines' monitoring port.
     pub monitoring: Monitoring,
-    /// What its engines are given.
+    /// The launch options of the engines.
     pub gifts: Gifts,
 }
 
 impl<P: Programs> Request<P> {
-    /// As it stands before there is a node.
+    /// Returns the initial record, which has no members.
     fn begun(&self, forest: &ForestId) -> Plan<P> {
         Plan {
             id: forest.clone(),
@@ -54,10 +54,10 @@ impl<P: Programs> Request<P> {
     }
 }
 
-/// The registry with a new forest, or with the same one whose planting was cut short.
+/// Records a new forest, or resumes an interrupted plant with the same provider and size.
 ///
 /// # Errors
-/// [`Failure`] where the name is taken.
+/// Returns a [`Failure`] if the name is taken.
 pub fn plant<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -87,7 +87,7 @@ pub fn plant<P: Programs>(
             record.entry(key).or_insert_with(|| text.into());
         }
         record.entry("created_at").or_insert_with(|| rfc3339(worker.now).into());
-        // Where enough come together, they need no witness to begin with.
+        // If enough founders start together, they can bootstrap without a witness.
         record.entry("founders").or_insert_with(|| plan.members.iter().map(NodeId::as_str).collect());
         plan.write(record);
     });
@@ -95,10 +95,10 @@ pub fn plant<P: Programs>(
     Ok((next, plan, nodes))
 }
 
-/// The registry with `count` more nodes; those that somebody has left behind are among them.
+/// Records `count` more nodes. Abandoned pending nodes are resumed, and count towards that number.
 ///
 /// # Errors
-/// [`Failure`] where the forest is gone, half torn down, or full.
+/// Returns a [`Failure`] if the forest does not exist, is partly torn down, or has run out of node names or addresses.
 pub fn grow<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -117,10 +117,10 @@ pub fn grow<P: Programs>(
     Ok((edit_forest(registry, forest, worker.now, |record| plan.write(record)), plan, nodes))
 }
 
-/// The registry in which `nodes` are worked on once more, as if they were new: their machines are gone.
+/// Marks `nodes` to be provisioned again, because their machines are gone.
 ///
 /// # Errors
-/// [`Failure`] where the forest is gone or half torn down.
+/// Returns a [`Failure`] if the forest does not exist or is partly torn down.
 pub fn renew<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -129,7 +129,7 @@ pub fn renew<P: Programs>(
 ) -> Result<Change<P>, Failure> {
     let mut plan = Plan::live(registry, forest)?;
     let lost: Vec<NodeId> = plan.members.iter().filter(|node| nodes.contains(node)).cloned().collect();
-    // On this machine they only have to be started, and are no new ones.
+    // Local nodes only need to be started, so they do not become pending.
     if plan.network.is_none() {
         plan.pending.retain(|pending| !lost.contains(pending.id()));
         let taken: Vec<_> = lost.iter().map(|node| plan.takes(node.clone(), worker)).collect();
@@ -138,7 +138,7 @@ pub fn renew<P: Programs>(
     Ok((edit_forest(registry, forest, worker.now, |record| plan.write(record)), plan, lost))
 }
 
-/// `worker` goes on with these pending nodes.
+/// Reassigns these pending nodes to `worker`.
 fn take<P: Programs>(plan: &mut Plan<P>, nodes: &[NodeId], worker: &Worker) {
     let pending = std::mem::take(&mut plan.pending).into_iter();
     plan.pending = pending
@@ -146,7 +146,7 @@ fn take<P: Programs>(plan: &mut Plan<P>, nodes: &[NodeId], worker: &Worker) {
         .collect();
 }
 
-/// The registry in which the nodes `healthy` are pending no more; with none left the forest is active.
+/// Marks the `healthy` nodes as ready. The forest becomes active when no node is pending.
 pub fn settle<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -161,7 +161,7 @@ pub fn settle<P: Programs>(
     edit_forest(registry, forest, now, |record| plan.write(record))
 }
 
-/// The registry in which `node` is no member any more.
+/// Removes `node` from the members.
 pub fn shrink<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -178,7 +178,7 @@ pub fn shrink<P: Programs>(
     edit_forest(registry, forest, now, |record| plan.write(record))
 }
 
-/// The registry in which the forest's nodes run these programs, and `node` is being given them; `None`: all have them.
+/// Records the forest's binaries, and that `node` is being upgraded to them. `None` marks the upgrade as complete.
 pub fn equip<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -191,7 +191,7 @@ pub fn equip<P: Programs>(
     run(registry, programs, Plan { upgrading: node.cloned(), older, ..before }, now)
 }
 
-/// The registry in which new nodes of the forest run these programs; the others go on with theirs.
+/// Records the binaries for new nodes. Existing nodes keep running their current ones.
 pub fn adopt<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -215,7 +215,7 @@ fn run<P: Programs>(
     edit_forest(registry, &plan.id, now, |record| plan.write(record))
 }
 
-/// The registry in which the forest's engines are given this.
+/// Records the launch options of the forest's engines.
 pub fn endow<P: Programs>(
     registry: &Registry,
     forest: &ForestId,
@@ -226,7 +226,7 @@ pub fn endow<P: Programs>(
     edit_forest(registry, forest, now, |record| plan.write(record))
 }
 
-/// The registry without the entries of `nodes`, none of which registers again.
+/// Removes the entries of `nodes` and adds tombstones, so that they cannot register again.
 pub fn drop_entries(
     registry: &Registry,
     forest: &ForestId,
@@ -238,7 +238,7 @@ pub fn drop_entries(
     fold(registry, buried, nodes.iter().cloned(), |registry, node| remove_entry(registry, forest, node, now))
 }
 
-/// The registry in which the forest is being torn down: no node of it registers any more.
+/// Marks the forest as being torn down, and adds a tombstone for every node so that none can register again.
 pub fn bury<P: Programs>(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     let mut plan = Plan::<P>::find(registry, forest)?;
     plan.status = Status::Removing;
@@ -247,19 +247,19 @@ pub fn bury<P: Programs>(registry: &Registry, forest: &ForestId, now: Timestamp)
     fold(registry, removing, buried, |registry, node| tombstone(registry, forest, node, now))
 }
 
-/// The registry without the entries of the forest; its record stays.
+/// Removes all node entries of the forest, but keeps its record.
 pub fn clear(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     fold(registry, None, registered(registry, forest), |registry, node| {
         remove_entry(registry, forest, node, now)
     })
 }
 
-/// The nodes that have an entry.
+/// Returns the nodes that have a registry entry.
 fn registered(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
     registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok()).collect()
 }
 
-/// One change after the other, each of which may change nothing.
+/// Applies `change` to each node in turn. Returns the last changed registry, or `begun` if nothing changed.
 fn fold(
     registry: &Registry,
     begun: Option<Registry>,

@@ -24,7 +24,7 @@ fn bury(registry: &Registry) -> Option<Registry> {
     super::bury::<Run>(registry, &grove(), NOW)
 }
 
-/// A laptop whose processes nobody else can look at.
+/// Returns a worker on another host, whose process cannot be checked for liveness.
 fn worker(host: &str, now: Timestamp) -> Worker {
     let owner = Owner { host: host.to_owned(), boot_id: host.to_owned(), ..Owner::current("morpheus") };
     Worker { owner, now }
@@ -62,7 +62,7 @@ fn active(count: u8) -> Registry {
 }
 
 #[test]
-fn a_planting_is_taken_up_under_its_first_mark() {
+fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
     let registry = planted(2);
     let again = Request { planting: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
     let (next, plan, nodes) = plant(&registry, &grove(), &again, &worker("b", NOW)).unwrap();
@@ -92,7 +92,7 @@ fn closed_monitoring_is_recorded_and_open_is_not() {
 }
 
 #[test]
-fn two_laptops_add_their_own_and_what_was_left_is_taken_up() {
+fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
     let registry = active(1);
     let (first, _, ours) = grow(&registry, 2, &worker("a", NOW));
     let (second, plan, theirs) = grow(&first.unwrap(), 2, &worker("b", NOW));
@@ -101,7 +101,7 @@ fn two_laptops_add_their_own_and_what_was_left_is_taken_up() {
         (vec!["grove-node-2", "grove-node-3"], vec!["grove-node-4", "grove-node-5"])
     );
     assert_eq!((plan.members.len(), plan.next_node), (5, 6));
-    // Three hours later nobody is at work on them.
+    // Three hours later the nodes count as abandoned.
     let later = NOW + SignedDuration::from_hours(3);
     let (third, plan, taken) = grow(&second.unwrap(), 3, &worker("c", later));
     assert_eq!(names(&taken), ["grove-node-2", "grove-node-3", "grove-node-4", "grove-node-5"]);
@@ -110,7 +110,7 @@ fn two_laptops_add_their_own_and_what_was_left_is_taken_up() {
 }
 
 #[test]
-fn a_process_that_is_gone_has_left_its_nodes() {
+fn pending_nodes_of_a_dead_process_are_resumed() {
     let owner = Owner { pid: 1, pid_start: u64::MAX, ..Owner::current("morpheus") };
     let (next, ..) = grow(&active(1), 1, &Worker { owner, now: NOW });
     let here = Worker { owner: Owner::current("morpheus"), now: NOW };
@@ -119,7 +119,7 @@ fn a_process_that_is_gone_has_left_its_nodes() {
 }
 
 #[test]
-fn a_teardown_buries_clears_and_removes() {
+fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
     let text = r#"{"id":"grove-node-9","ip":"::9","forest_id":"grove"}"#;
     let with_entry = active(2).render().replace("\"nodes\": {", &format!("\"nodes\": {{\"grove\": [{text}]"));
     let registry = Registry::parse(with_entry.as_bytes()).unwrap();
@@ -135,9 +135,10 @@ fn a_teardown_buries_clears_and_removes() {
     assert_eq!(remove_forest(&cleared, &grove(), NOW).unwrap().forest(&grove()), None);
 }
 
-/// Files of builds of 9e028f5 and of today: a forest without gifts and open to all is written as those had it.
+/// The stored format must not change by accident. A forest with open monitoring and no launch options is written as
+/// commit 9e028f5 wrote it.
 #[test]
-fn what_is_written_is_as_ever() {
+fn stored_record_matches_the_golden_file() {
     let (grove, mut states) = (grove(), Vec::new());
     let owner = Owner {
         label: "morpheus".to_owned(),
@@ -196,9 +197,9 @@ fn what_is_written_is_as_ever() {
     crate::golden::is_as_ever("hetzner.txt", &states);
 }
 
-/// Every node can write the record.
+/// Every node can write the record, so its names are untrusted.
 #[test]
-fn names_that_lead_elsewhere_are_none() {
+fn unsafe_names_in_the_record_are_discarded() {
     let with = |planting: &str, file: &str| {
         let program = |file: &str| serde_json::json!({"file": file, "sha256": "0".repeat(64)});
         let programs = serde_json::json!({
@@ -217,7 +218,7 @@ fn names_that_lead_elsewhere_are_none() {
 
 proptest! {
     #[test]
-    fn numbers_are_never_used_again(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
+    fn node_numbers_are_never_reused(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
         let (mut registry, mut seen) = (active(1), BTreeSet::from(["grove-node-1".to_owned()]));
         for (count, settled, host) in steps {
             let worker = worker(["a", "b", "c"][host], NOW);

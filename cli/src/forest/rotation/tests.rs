@@ -51,7 +51,7 @@ fn three(rotation: Option<Progress>) -> [Value; 3] {
 }
 
 #[test]
-fn only_a_forest_that_is_whole_begins() {
+fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
     let none = Progress::NONE;
     assert_eq!(unfit(&grove(), &told(&three(Some(none))), none), None);
     let reason = |change: &dyn Fn(&mut Value)| {
@@ -79,7 +79,7 @@ fn only_a_forest_that_is_whole_begins() {
 }
 
 #[test]
-fn the_next_stage_waits_until_the_forest_is_whole_and_who_is_away_is_to_blame() {
+fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
     let secrets = founded().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
     let mut reports = three(Some(record.progress()));
@@ -97,7 +97,7 @@ fn the_next_stage_waits_until_the_forest_is_whole_and_who_is_away_is_to_blame() 
 }
 
 #[test]
-fn the_one_that_is_waited_for_is_named() {
+fn node_that_lags_behind_the_stage_is_named() {
     let secrets = founded().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
     let mut reports = three(Some(record.progress()));
@@ -107,10 +107,10 @@ fn the_one_that_is_waited_for_is_named() {
 }
 
 proptest! {
-    /// Nodes follow as late and in whatever order they like, the command is begun again at any moment: one rotation, by
-    /// single stages, none of which is recorded before every node is through the one before; and it comes to its end.
+    /// Nodes apply stages with any delay and in any order, and the command may be restarted at any time. Exactly one
+    /// rotation must run to completion, and no stage may be recorded before every node has completed the previous one.
     #[test]
-    fn a_rotation_ends_and_is_one(follows in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
+    fn exactly_one_rotation_completes_despite_delays_and_restarts(follows in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
         let mut secrets = founded();
         let mut nodes = [Progress::NONE; 3];
         let (mut begun, mut begins, mut done) = (false, 0, false);
@@ -128,7 +128,7 @@ proptest! {
             match next(&record, &told, begun) {
                 Next::Done => done = true,
                 Next::Begin if begins == 1 => {
-                    // It was through: whoever asks once more gets another.
+                    // The rotation had completed, so running the command again would start a new one.
                     let over = Progress { epoch: 1, stage: Stage::Done };
                     prop_assert_eq!(nodes, [over; 3]);
                     done = true;

@@ -1,9 +1,10 @@
-//! Accounts on the Storage Box for those who share its directory of forests. Each node has one of its own, which opens that
-//! directory alone and ends with the node's machine; each laptop has one.
+//! Manages the Storage Box subaccounts that give access to the forests' directory. Each node has its own subaccount,
+//! which is limited to that directory and is deleted with the node's machine. Each CLI host has one too.
 //!
-//! Which account a node uses only the node knows. So none is ever given another password, and one is ended only where its node
-//! is gone or has a new machine, where the node has just said that it uses another, or where this very command made it for a
-//! machine that did not come of it. One that another command may just be giving to a node is left alone.
+//! Only the node knows which account it uses, so passwords are never reset. An account is deleted only if its node is
+//! gone or has a new machine, if the node has just confirmed that it uses another account, or if this command created
+//! it for a machine that was then not created. An account that another command may be assigning to a node is left
+//! alone.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,38 +24,39 @@ use super::storage_box::new_password;
 use crate::config::registry::{Share, source};
 use crate::webdav::Place;
 
-/// On a server: the number of its node's account.
+/// Server label that holds the ID of the node's subaccount.
 pub const LABEL: &str = "account";
-/// On an account of a laptop: what tells it from those of others.
+/// Subaccount label that identifies the CLI host that the account belongs to.
 const LAPTOP: &str = "laptop";
-/// Longer than making one is known to take.
+/// Timeout for creating an account, longer than any observed duration.
 const MAKING: Duration = Duration::from_secs(300);
-/// Nodes stand in the provider's own network: from elsewhere their passwords open nothing.
+/// Access settings for node accounts. Nodes are inside Hetzner's network, so their passwords need not work from outside
+/// it.
 const DOORS: Switches = Switches { reachable_externally: false, ..Switches::NEEDED };
 
-/// The accounts of one directory of a Storage Box.
+/// The subaccounts for one directory of a Storage Box.
 pub struct Accounts {
     api: Storage,
     storage_box: StorageBox,
-    /// The directory, from the top of the box.
+    /// The directory, relative to the root of the box.
     home: String,
-    /// Those that this command made: a machine that is made once more gets the same.
+    /// Accounts that this command created. A retried server creation reuses the node's account.
     made: RefCell<BTreeMap<NodeId, Account>>,
 }
 
-/// An account as one uses it: both doors to the directory.
+/// A usable subaccount, with its SMB and WebDAV access details.
 #[derive(Debug, Clone)]
 pub struct Account {
     pub id: u64,
-    /// As nodes mount it.
+    /// The SMB share that nodes mount.
     pub share: Share,
-    /// The registry by WebDAV.
+    /// The registry's WebDAV location.
     pub place: Place,
 }
 
 impl Accounts {
-    /// Those of the directory that `username` sees at `folders`. `None`: the box is in no project of this token, or its top
-    /// itself is that directory, which no account but the main one opens.
+    /// Finds the accounts for the directory that `username` sees at `folders`. Returns `None` if the box is not in the
+    /// token's project, or if the directory is the root of the box, which only the main account can access.
     pub async fn find(api: Storage, username: &str, folders: &[String]) -> Result<Option<Self>, ApiError> {
         let main = main_account(username);
         let boxes = api.boxes().await?;
@@ -73,12 +75,12 @@ impl Accounts {
         Ok((!home.is_empty()).then(|| Self::of(api, found, home)))
     }
 
-    /// Those of the directory `home` of a box.
+    /// Returns the accounts for the directory `home` of a box.
     pub fn of(api: Storage, storage_box: StorageBox, home: String) -> Self {
         Self { api, storage_box, home, made: RefCell::default() }
     }
 
-    /// How a node's account will look, before there is one.
+    /// Returns placeholder access details for a node account that does not exist yet, for previews.
     pub fn example(&self, password: Secret) -> Option<(Share, Place)> {
         let main = self.storage_box.username.as_deref()?;
         let username = format!("{main}-subN");
@@ -86,10 +88,10 @@ impl Accounts {
         Some((Share { source: source(place.host(), &username, &[]), username, password }, place))
     }
 
-    /// An account for a node whose machine is about to be made.
+    /// Creates an account for a node, or returns the one that this command already created for it.
     ///
     /// # Errors
-    /// [`ApiError`]; one may have been made all the same.
+    /// Returns an [`ApiError`] if a request fails. The account may have been created anyway.
     pub async fn open(&self, mark: &Mark, node: &NodeId) -> Result<Account, ApiError> {
         let made = self.made.borrow().get(node).cloned();
         if let Some(account) = made {
@@ -101,10 +103,11 @@ impl Accounts {
         Ok(account)
     }
 
-    /// The account of the laptop that has this password, which nobody else may know; made if there is none.
+    /// Returns the account of the CLI host that has this password, and creates it if necessary. The password must be
+    /// unique to that host.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// Fails in the same cases as [`Self::open`].
     pub async fn laptop(&self, password: &Secret) -> Result<Account, ApiError> {
         let name = const_hex::encode(Sha256::digest(password.expose()));
         let (own, begun) = ([MANAGED, (LAPTOP, &name[..16])], Instant::now());
@@ -156,8 +159,9 @@ impl Accounts {
         Ok(Account { id: found.id, share, place })
     }
 
-    /// Ends those that this command made, and that no machine names: another command's machine was first, or there came none.
-    /// Where the machine is this command's, it ends what the node had on machines of before, as `before` lists it.
+    /// Deletes the accounts that this command created but no server references, because another command created the
+    /// server first or no server was created. For each server that does use this command's account, also deletes the
+    /// node's previous accounts listed in `before`.
     pub async fn tidy(&self, servers: &[Server], before: &[Subaccount]) -> Result<(), ApiError> {
         let is_named =
             |id: u64| servers.iter().any(|server| server.labels.get(LABEL) == Some(&id.to_string()));
@@ -169,7 +173,7 @@ impl Accounts {
         self.end(in_vain.chain(of_before).collect()).await
     }
 
-    /// Those of a planting's nodes.
+    /// Lists the node accounts of one forest instance.
     pub async fn of_nodes(&self, mark: &Mark) -> Result<Vec<Subaccount>, ApiError> {
         let all = self.api.subaccounts(self.storage_box.id, &mark.forest_selector()).await?;
         Ok(all
@@ -178,10 +182,10 @@ impl Accounts {
             .collect())
     }
 
-    /// Ends these; one that is gone already is no failure.
+    /// Deletes these accounts. An account that is already gone is not an error.
     pub async fn end(&self, accounts: Vec<u64>) -> Result<(), ApiError> {
         let mut failure = None;
-        // The box does one thing at a time. What can go goes, whatever became of the others.
+        // The box runs one action at a time. A failure does not stop the remaining deletions.
         for account in accounts {
             let ended = match self.api.remove_subaccount(self.storage_box.id, account).await {
                 Ok(action) => self.ended(action).await,
@@ -203,19 +207,19 @@ impl Accounts {
     }
 }
 
-/// Is it so old that no command can be giving it to a node at this moment?
+/// Returns whether the account is too old for any command to still be assigning it to a node.
 pub fn is_settled(account: &Subaccount) -> bool {
     account
         .created
         .is_some_and(|created| Timestamp::now().duration_since(created) > SignedDuration::from_hours(1))
 }
 
-/// A sub-account is called after the main one.
+/// Returns the main account's name, which is the prefix of its subaccounts' names.
 pub fn main_account(username: &str) -> &str {
     username.split("-sub").next().unwrap_or(username)
 }
 
-/// An account's host shows its directory at the top.
+/// Returns the registry's location on a subaccount's host, which serves the account's directory as its root.
 fn registry_at(server: &str) -> Option<Place> {
     Place::parse(&format!("https://{server}/registry.json")).ok()
 }

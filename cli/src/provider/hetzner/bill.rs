@@ -1,4 +1,4 @@
-//! What morpheus's things in a project cost, by the prices that the API has at this moment.
+//! Computes the monthly cost of the resources that morpheus manages in a project, from the API's current prices.
 
 use futures::try_join;
 
@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::forest::bill::Bill;
 
 impl Site {
-    /// Asks for what there is, and for its prices. Whoever may not see Storage Boxes is told of servers alone.
+    /// Fetches the resources and their prices. If Storage Boxes cannot be listed, the result covers servers only.
     pub(super) async fn costs(&self) -> Result<Bill, Failure> {
         let api = self.api()?;
         let ours = selector(&[MANAGED]);
@@ -22,7 +22,7 @@ impl Site {
     }
 }
 
-/// What has no price is counted all the same.
+/// Adds up the net monthly prices. A resource without a known price is counted but adds no cost.
 fn sum(
     servers: &[Server],
     types: &[ServerType],
@@ -41,7 +41,7 @@ fn sum(
         monthly(&kind.prices, &found.location.name)
     };
     let all = servers.iter().filter_map(of_server).chain(boxes.iter().filter_map(of_box));
-    // The sum of nothing is -0, which is no price.
+    // `sum` would return -0 for an empty iterator.
     let monthly = all.fold(0.0, |sum, price| sum + price);
     Bill { servers: servers.len(), storage_boxes: boxes.len(), monthly, currency }
 }
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_boxes_of_morpheus_are_summed_up_by_their_places() {
+    fn cost_sums_managed_servers_and_boxes_at_their_location_prices() {
         let prices = |net: &str| json!([{"location": "fsn1", "price_monthly": {"net": net}}, {"location": "hel1", "price_monthly": {"net": "99"}}]);
         let at = |id: u64, kind: &str| json!({"id": id, "name": "n", "server_type": {"name": kind}, "location": {"name": "fsn1"}});
         let servers: Vec<Server> = read(json!([at(1, "cx23"), at(2, "cx23"), at(3, "of tomorrow")]));

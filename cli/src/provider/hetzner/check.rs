@@ -1,6 +1,6 @@
-//! What forests on Hetzner Cloud need of this laptop, of the provider and of the Storage Box. Nothing is changed but files
-//! of its own on the share, written as the registry is, which are gone again at once; and the switches, where that was
-//! asked for.
+//! Checks that the CLI host, the Hetzner project and the Storage Box meet the requirements of cloud forests. The checks
+//! change nothing, with two exceptions. They write temporary files to the share in the same way as the registry, and
+//! delete them immediately. On request they also enable the Storage Box's access settings.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::forest::shelf;
 use crate::provider::checks::{Checks, Part};
 use crate::ui::counted;
 
-/// So long the provider may take to answer: whoever looks for what is wrong does not want to wait for it.
+/// Timeout for API checks. It is short because an operator who is troubleshooting should not have to wait.
 const PATIENCE: Duration = Duration::from_secs(12);
 
-/// Looks into these parts; `fix`: switches on what forests need of the Storage Box.
+/// Runs the selected checks. With `fix`, also enables the Storage Box access settings that forests require.
 pub(in crate::provider) async fn check(checks: &mut Checks<'_>, wants: impl Fn(Part) -> bool, fix: bool) {
     if wants(Part::Config) {
         config(checks);
@@ -40,7 +40,7 @@ pub(in crate::provider) async fn check(checks: &mut Checks<'_>, wants: impl Fn(P
     }
 }
 
-/// The file, and what stands in it.
+/// Checks the configuration file and its contents.
 fn config(checks: &mut Checks<'_>) {
     let path = match checks.path() {
         Ok(path) => path,
@@ -72,7 +72,7 @@ fn config(checks: &mut Checks<'_>) {
     checks.note("config", "registry", storage);
 }
 
-/// The way to the nodes, and to the provider.
+/// Checks connectivity to the nodes and to the API.
 async fn network(checks: &mut Checks<'_>) {
     let path = find(checks.named, checks.env).path;
     let machine = path.as_deref().map(|path| machine(path, checks.env)).transpose();
@@ -90,7 +90,7 @@ async fn network(checks: &mut Checks<'_>) {
             checks.note("network", "ipv6", Err(Failure::new(Reason::NoIpv6, message)));
         }
     }
-    // It needs no share for that, and with a token in the environment no configuration.
+    // This check needs no share, and no configuration if the token is in the environment.
     let found = async {
         let (api, machine) = (site::provider(path.as_deref(), checks.env)?, machine?.unwrap_or_default());
         in_time(provider(&api, &machine)).await
@@ -99,7 +99,7 @@ async fn network(checks: &mut Checks<'_>) {
     checks.note("network", "hetzner", found);
 }
 
-/// The program, and the key for new machines.
+/// Checks the `ssh` binary and the key for new machines.
 async fn login(checks: &mut Checks<'_>) {
     let program = ssh::program(checks.env).map(|path| path.display().to_string());
     checks.note("ssh", "program", program);
@@ -126,7 +126,8 @@ async fn login(checks: &mut Checks<'_>) {
     checks.note("ssh", "project", there);
 }
 
-/// What the provider says of the Storage Box; where it has none like that, the rest says enough.
+/// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
+/// suffice.
 async fn doors(checks: &mut Checks<'_>, fix: bool) {
     let (path, env) = (find(checks.named, checks.env).path, checks.env);
     let Some((path, username)) = path.and_then(|path| {
@@ -145,12 +146,12 @@ async fn doors(checks: &mut Checks<'_>, fix: bool) {
             let message = format!("off: {}; {}", shut.join(", "), Reason::StorageboxShut.remedy());
             checks.note("storage", "switches", Err(Failure::new(Reason::StorageboxShut, message)));
         }
-        // A token for machines alone, or a box of another project.
+        // The token may be limited to servers, or the box may be in another project.
         Ok(None) | Err(_) => {}
     }
 }
 
-/// Both doors' directory, as far as it can be seen from here.
+/// Checks the share's directory and the registry, as far as WebDAV access allows.
 fn storage(checks: &mut Checks<'_>) {
     let site = match Site::open(checks.named, checks.env) {
         Ok(site) => site,
@@ -188,10 +189,10 @@ fn storage(checks: &mut Checks<'_>) {
     );
 }
 
-/// An update of the registry, but for the registry.
+/// Runs the steps of a registry update without changing the registry.
 fn writing(checks: &mut Checks<'_>, site: &Site) {
     match site.try_writing() {
-        // Nothing to put right: somebody is at work, or was, and it is taken away in a minute.
+        // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
         Err(err) if err.reason == Reason::RegistryLeaseHeld => {
             checks.warn("storage", "writing", err.message);
         }
@@ -211,7 +212,7 @@ fn about(machine: &Machine) -> String {
     format!("{kind} in {}, {}{ipv4}", machine.location, machine.image)
 }
 
-/// What the provider is asked, if it answers soon.
+/// Runs API requests under the check timeout.
 async fn in_time<T>(asked: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::time::timeout(PATIENCE, asked).await.unwrap_or_else(|_| {
         let reason = Reason::HetznerUnreachable;
@@ -221,7 +222,7 @@ async fn in_time<T>(asked: impl Future<Output = Result<T, Failure>>) -> Result<T
     })
 }
 
-/// Is the token good, and are the wished machines to be had?
+/// Checks that the token is valid and that the configured server types are offered.
 async fn provider(api: &Hetzner, machine: &Machine) -> Result<String, Failure> {
     let ours = api.servers(&selector(&[MANAGED])).await?.len();
     let catalogue = Catalogue::fetch(api, &machine.image).await?;

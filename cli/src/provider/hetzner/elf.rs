@@ -1,4 +1,4 @@
-//! What an executable needs of a machine: its architecture, and the C library. Pure.
+//! Determines the CPU architecture and glibc version that an ELF executable requires. The module is pure.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use object::Endianness;
 use object::elf::{EM_AARCH64, EM_X86_64, ET_DYN, ET_EXEC, FileHeader64};
 use object::read::elf::{FileHeader as _, SectionHeader as _};
 
-/// The architectures of servers.
+/// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Architecture {
     /// The API's `x86`.
@@ -16,7 +16,7 @@ pub enum Architecture {
 }
 
 impl Architecture {
-    /// The one that the API calls so.
+    /// Parses the API's name for an architecture.
     pub fn of_api(word: &str) -> Option<Self> {
         match word {
             "x86" => Some(Self::X86),
@@ -25,12 +25,12 @@ impl Architecture {
         }
     }
 
-    /// The one that compilers call so.
+    /// Parses a target name, `x86_64` or `aarch64`.
     pub fn of_name(name: &str) -> Option<Self> {
         [Self::X86, Self::Arm].into_iter().find(|architecture| architecture.name() == name)
     }
 
-    /// What compilers call it.
+    /// Returns the name used in target triples.
     pub fn name(self) -> &'static str {
         match self {
             Self::X86 => "x86_64",
@@ -55,22 +55,22 @@ impl fmt::Display for Glibc {
     }
 }
 
-/// What an executable needs.
+/// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Needs {
-    /// Which machines.
+    /// Required CPU architecture.
     pub architecture: Architecture,
-    /// The oldest GNU C library that will do; `None`: none at all.
+    /// Minimum glibc version, or `None` if the executable does not need glibc.
     pub glibc: Option<Glibc>,
 }
 
-/// Why there is no telling.
+/// Reason why a file's requirements cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ElfError {
-    /// No ELF file of 64 bits, or one that is damaged.
+    /// The file is not a 64-bit ELF executable, or is corrupt.
     #[error("is no executable of Linux: {0}")]
     NotElf(String),
-    /// For other machines.
+    /// The architecture is unsupported. Holds the ELF machine number.
     #[error("is for machines that are not known here (ELF machine {0})")]
     Machine(u16),
 }
@@ -81,7 +81,7 @@ impl From<object::read::Error> for ElfError {
     }
 }
 
-/// Looks into the bytes of an executable.
+/// Parses an executable and returns its requirements.
 pub fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
     let header = FileHeader64::<Endianness>::parse(bytes)?;
     let endian = header.endian()?;
@@ -109,15 +109,15 @@ pub fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
     Ok(Needs { architecture, glibc })
 }
 
-/// `GLIBC_2.34`, or `GLIBC_2.2.5`, whose last number tells nothing.
+/// Parses a symbol version such as `GLIBC_2.34` or `GLIBC_2.2.5`. The patch number is ignored.
 fn glibc_of(name: &str) -> Option<Glibc> {
     let mut numbers = name.strip_prefix("GLIBC_")?.split('.');
     Some(Glibc(numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// The C library of an image of the provider's; `None`: it is not known here.
+/// Returns the glibc version of a Hetzner image, or `None` if the image is unknown.
 pub fn glibc_of_image(image: &str) -> Option<Glibc> {
-    // What these releases shipped with, and keep.
+    // A distribution release keeps the glibc version that it shipped with.
     let minor = match image {
         "debian-11" => 31,
         "ubuntu-22.04" => 35,
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_very_test_needs_this_machine() {
+    fn test_binary_requires_the_host_architecture() {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let needs = needs(&own).unwrap();
         assert_eq!(needs.architecture.name(), std::env::consts::ARCH);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_executable_is_told() {
+    fn non_executables_are_rejected() {
         for bytes in [&b""[..], b"#!/bin/sh\n", b"\x7fELF", b"MZ"] {
             assert!(matches!(needs(bytes), Err(ElfError::NotElf(_))));
         }
@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(mut bytes: Vec<u8>, elf: bool) {
+        fn parser_never_panics_on_arbitrary_bytes(mut bytes: Vec<u8>, elf: bool) {
             if elf {
                 bytes.splice(0..0, *b"\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\x3e\x00");
             }

@@ -1,4 +1,5 @@
-//! Carries out [`super::removal`]: what can go goes, and what cannot is told at the end.
+//! Executes the deletion steps that [`super::removal`] plans. A failed step does not stop the other steps of its round,
+//! and is reported after them.
 
 use std::time::Duration;
 
@@ -16,13 +17,14 @@ use super::seen::Seen;
 use crate::failure::Failure;
 use crate::forest::teardown::{Fate, traces};
 
-/// Between two looks at something that only time helps.
+/// Poll interval while waiting for a resource to be deleted or released.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Takes down everything of a planting: servers, firewall, placement groups.
+/// Deletes the servers, the firewall and the placement groups of a forest instance.
 ///
 /// # Errors
-/// The first [`Failure`], once everything that can go is gone.
+/// Returns the first [`Failure`] after the other steps of the same round have been attempted, or a timeout after
+/// `limit`.
 pub async fn fell(api: &Hetzner, mark: &Mark, limit: Duration) -> Result<(), Failure> {
     let until = Instant::now() + limit;
     loop {
@@ -40,7 +42,7 @@ pub async fn fell(api: &Hetzner, mark: &Mark, limit: Duration) -> Result<(), Fai
         for result in results {
             match result {
                 Ok(begun) => actions.extend(begun),
-                // The firewall is taken off the last server a moment after that is gone.
+                // The firewall stays attached for a moment after its last server is deleted.
                 Err(err) if err.is(&Code::InUse) => tokio::time::sleep(PAUSE).await,
                 Err(err) => failure = failure.or(Some(err)),
             }
@@ -66,7 +68,7 @@ async fn remove(api: &Hetzner, mark: &Mark, step: Removal) -> Result<Vec<Action>
     }
 }
 
-/// Takes down all machines of a forest, and what goes with them; what became of each node.
+/// Destroys all of a forest's servers and their supporting resources. Returns the outcome for each node.
 pub async fn fell_all(
     api: &Hetzner,
     registry: &Registry,
@@ -81,7 +83,7 @@ pub async fn fell_all(
 /// Deletes these servers.
 ///
 /// # Errors
-/// [`ApiError`], once all have been tried.
+/// Returns the first [`ApiError`] after all deletions have been attempted.
 pub async fn discard(api: &Hetzner, servers: &[u64], limit: Duration) -> Result<(), ApiError> {
     let results = join_all(servers.iter().map(|server| api.delete_server(*server))).await;
     let (mut actions, mut failure) = (Vec::new(), None);
@@ -96,7 +98,7 @@ pub async fn discard(api: &Hetzner, servers: &[u64], limit: Duration) -> Result<
     failure.map_or(Ok(()), Err)
 }
 
-/// Deletes the keys that morpheus uploaded, if none of its servers is left in the project.
+/// Deletes the SSH keys that morpheus uploaded, if the project has no managed servers left.
 pub async fn drop_keys(api: &Hetzner) -> Result<(), ApiError> {
     if !api.servers(&calls::selector(&[MANAGED])).await?.is_empty() {
         return Ok(());

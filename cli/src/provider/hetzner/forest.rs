@@ -1,5 +1,5 @@
-//! The machines of a forest in the cloud, and what the registry has to do with them: what another command has taken down
-//! meanwhile is not made, or goes again.
+//! Creates a forest's cloud servers in coordination with the registry. A node that another command has removed in the
+//! meantime gets no server, or its new server is deleted again.
 
 use std::time::Duration;
 
@@ -17,30 +17,30 @@ use crate::failure::Failure;
 use crate::forest::provider::Ledger;
 use crate::ui::progress::Progress;
 
-/// What new servers are made with.
+/// Template for new servers.
 pub struct Kit<'a> {
-    /// Which machines, the best first.
+    /// Candidate server types and locations, best first.
     pub offers: &'a [Offer],
-    /// Who may log in.
+    /// SSH key that may log in.
     pub key: Option<PublicKey>,
-    /// What they are told.
+    /// Source of each server's user data.
     pub instructions: &'a dyn Instruct,
-    /// Do they get an IPv4 as well?
+    /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
 }
 
-/// The cloud and the registry.
+/// Access to the Cloud API and the registry.
 pub struct Cloud<'a> {
     pub api: &'a Hetzner,
     pub ledger: &'a dyn Ledger,
 }
 
 impl Cloud<'_> {
-    /// Makes the servers of these nodes, as far as they are missing.
+    /// Creates the missing servers of these nodes.
     ///
     /// # Errors
-    /// [`Failure`]; what was made stays, and the next command goes on from there. Where another command tore the
-    /// forest down meanwhile nothing stays.
+    /// Returns a [`Failure`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// there. If another command tore the forest down in the meantime, they are deleted.
     pub async fn raise(
         &self,
         plan: &Plan,
@@ -60,7 +60,7 @@ impl Cloud<'_> {
         made
     }
 
-    /// Takes those programs of the plan away that no forest runs.
+    /// Deletes this forest's binaries from the share, except those that a forest still uses.
     fn sweep(&self, plan: &Plan) -> Result<(), Failure> {
         let files = plan.files();
         self.ledger.update(&mut |registry| {

@@ -1,7 +1,8 @@
-//! Which programs nodes are given. The registry says what they run, but every node can write the registry and the
-//! share: whoever steals one would have all others, as root, run what he likes. So what is said there is handed on only
-//! where this laptop knows it from elsewhere: from a file that it has, or from its own record of what it handed out, which
-//! lies where no node reaches. Else a person says what to run.
+//! Decides which binaries new nodes may be given. The registry records what the nodes run, but every node can write to
+//! the registry and the share. An attacker who compromises one node could otherwise make all others run arbitrary code
+//! as root. A binary named in the registry is therefore trusted only if the CLI can confirm it independently, from a
+//! local file or from its own record of the binaries it deployed, which no node can reach. Otherwise the operator must
+//! specify the binary.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,22 +18,22 @@ use crate::files;
 use crate::forest::gifts::Gifts;
 use crate::forest::shelf::{Programs, Shelved};
 
-/// The directory of the records, below the state of this laptop.
+/// Directory of the records, relative to the user's state directory.
 const DIR: &str = "morpheus/programs";
 
-/// What a program is for.
+/// Role of a binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// forest-agent.
+    /// The `forest-agent` binary.
     Agent,
-    /// What bears the NATS server.
+    /// The binary that provides the NATS server.
     Engine(EngineKind),
-    /// The nats-server of NimsForest's witness.
+    /// The nats-server for the witness of a NimsForest forest.
     Witness,
 }
 
 impl Part {
-    /// What it is called in the record.
+    /// Returns the role's key in the record.
     fn key(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -42,7 +43,7 @@ impl Part {
         }
     }
 
-    /// The option that names its file.
+    /// Returns the command-line option that specifies this binary.
     fn option(self) -> &'static str {
         match self {
             Self::Agent => "--agent-binary FILE",
@@ -55,14 +56,14 @@ impl Part {
         match self {
             Self::Agent => args.agent_binary.is_some(),
             Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
-            // The witness's is found in PATH.
+            // The witness binary has no option of its own and is found in `PATH`.
             Self::Engine(EngineKind::Nimsforest) | Self::Witness => args.forest_binary.is_some(),
         }
     }
 }
 
 impl Programs {
-    /// Each with what it is for.
+    /// Returns each binary with its role.
     pub fn parts(&self) -> impl Iterator<Item = (Part, &Shelved)> {
         let witness = self.witness.iter().map(|program| (Part::Witness, program));
         [(Part::Agent, &self.agent), (Part::Engine(self.engine_kind), &self.engine)]
@@ -83,29 +84,30 @@ impl Programs {
     }
 }
 
-/// What this laptop handed out last to the nodes of a planting.
+/// The binaries that this CLI host last deployed to a forest instance, by role.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Given(BTreeMap<String, Shelved>);
 
 impl Given {
-    /// Is it this that was handed out?
+    /// Returns whether this binary was deployed in this role.
     #[must_use]
     pub fn has(&self, part: Part, program: &Shelved) -> bool {
         self.0.get(part.key()) == Some(program)
     }
 
-    /// All of them?
+    /// Returns whether all of these binaries were deployed in their roles.
     #[must_use]
     pub fn has_all(&self, programs: &Programs) -> bool {
         programs.parts().all(|(part, program)| self.has(part, program))
     }
 }
 
-/// What new nodes are to run, where the registry says that the others run `said`, and this laptop has the programs
-/// `here`. Pure.
+/// Returns the binaries for new nodes. `said` is what the registry claims that the existing nodes run, `given` is the
+/// local deployment record, and `here` holds the binaries found locally. The function is pure.
 ///
 /// # Errors
-/// [`Failure`] with the options that name what nobody but the registry knows.
+/// Returns a [`Failure`] if only the registry vouches for a binary. The message lists the options that specify a
+/// replacement.
 pub fn agreed(
     said: &Programs,
     given: &Given,
@@ -137,12 +139,12 @@ pub fn agreed(
     Err(Failure::new(Reason::ProgramMissing, message))
 }
 
-/// The records of this laptop.
+/// Local records of what this CLI host has deployed.
 #[derive(Debug, Clone)]
 pub struct Records(Option<PathBuf>);
 
 impl Records {
-    /// Where this person's state is kept; without such a place nothing is.
+    /// Uses the user's state directory. If there is none, nothing is recorded.
     #[must_use]
     pub fn new(env: &Environment) -> Self {
         Self(env.xdg("XDG_STATE_HOME", ".local/state").map(|state| state.join(DIR)))
@@ -152,17 +154,17 @@ impl Records {
         Some(self.0.as_ref()?.join(format!("{}-{}.json", mark.forest, mark.planting)))
     }
 
-    /// What was handed out to this planting. A record that is damaged is none.
+    /// Returns the binaries deployed to this forest instance. A corrupt record is treated as empty.
     #[must_use]
     pub fn of(&self, mark: &Mark) -> Given {
         let text = self.path(mark).and_then(|path| std::fs::read(path).ok());
         Given(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
     }
 
-    /// Records what is being handed out.
+    /// Records the binaries that are being deployed.
     ///
     /// # Errors
-    /// [`Failure`] where it cannot be written.
+    /// Returns a [`Failure`] if the record cannot be written.
     pub fn note<'a>(
         &self,
         mark: &Mark,
@@ -184,31 +186,31 @@ impl Records {
         Some(self.path(mark)?.with_extension("gifts.json"))
     }
 
-    /// What the engines of this planting are given, as this laptop has told their nodes.
+    /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
     #[must_use]
     pub fn gifts(&self, mark: &Mark) -> Gifts {
         let text = self.gifts_path(mark).and_then(|path| std::fs::read(path).ok());
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
-    /// Records what they are given.
+    /// Records the engine launch options.
     ///
     /// # Errors
-    /// [`Failure`] where it cannot be written.
+    /// Returns a [`Failure`] if the record cannot be written.
     pub fn note_gifts(&self, mark: &Mark, gifts: &Gifts) -> Result<(), Failure> {
         let (Some(dir), Some(path)) = (&self.0, self.gifts_path(mark)) else { return Ok(()) };
         files::make_dir(dir)?;
         files::replace(&path, &serde_json::to_string_pretty(gifts).unwrap_or_default())
     }
 
-    /// Forgets a planting that is gone.
+    /// Deletes the records of a forest instance that no longer exists.
     pub fn forget(&self, mark: &Mark) {
         if let Some(path) = self.gifts_path(mark) {
-            // There may never have been one.
+            // The file may not exist.
             let _ = std::fs::remove_file(path);
         }
         if let Some(path) = self.path(mark) {
-            // There may never have been one.
+            // The file may not exist.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_the_registry_says_is_handed_to_nobody() {
+    fn binary_known_only_from_the_registry_is_not_deployed() {
         let (said, own) = (programs('e', '1'), programs('1', '1'));
         let nobody = named(false, false);
         let refused = |given: &Given, here: Option<&Programs>, args: &args::Programs| {
@@ -250,23 +252,23 @@ mod tests {
         };
         let message = refused(&Given::default(), None, &nobody);
         assert!(message.ends_with("--agent-binary FILE --engine-binary FILE"), "{message}");
-        // A file that is found is no answer to what was not asked.
+        // A binary that was merely found locally is no replacement unless the operator specified it.
         let message = refused(&given(&own), Some(&own), &nobody);
         assert!(
             message.contains("names forest-agent-e,") && message.ends_with(": --agent-binary FILE"),
             "{message}"
         );
         assert_eq!(agreed(&said, &given(&own), Some(&own), &named(true, false)), Ok(own.clone()));
-        // The same digest from this laptop's own hand is good.
+        // A digest that matches the local record or a local file is trusted.
         assert_eq!(agreed(&said, &given(&said), None, &nobody), Ok(said.clone()));
         assert_eq!(agreed(&said, &Given::default(), Some(&said), &nobody), Ok(said.clone()));
-        // An engine of another kind is none of theirs.
+        // An engine of a different kind cannot replace the forest's engine.
         let other = Programs { engine_kind: EngineKind::Nimsforest, ..said.clone() };
         assert!(agreed(&other, &Given::default(), Some(&said), &named(true, true)).is_err());
     }
 
     #[test]
-    fn the_record_is_this_persons_alone_and_ends_with_the_planting() {
+    fn deployment_record_is_private_and_deleted_with_the_forest() {
         use std::os::unix::fs::PermissionsExt as _;
         let home = tempfile::tempdir().unwrap();
         let records = Records::new(&Environment::from([("XDG_STATE_HOME", home.path().to_str().unwrap())]));

@@ -1,10 +1,10 @@
-//! Where the provider has the machines of nodes.
+//! Maps nodes to the server addresses that the API reports.
 
 use super::api::wire::{Server, ServerStatus};
 use super::labels::Mark;
 use crate::forest::hosts::{Host, Hosts};
 
-/// Where this server is reached; without IPv6 here (`v6`) by its IPv4, if it has one.
+/// Returns the address at which to reach a server. Prefers IPv4 if `v6` is false, meaning that this host has no IPv6.
 pub fn host(server: &Server, v6: bool) -> Option<Host> {
     let ip = match v6 {
         true => server.address(),
@@ -13,7 +13,7 @@ pub fn host(server: &Server, v6: bool) -> Option<Host> {
     ip.map(Host::told)
 }
 
-/// Those of `servers` that bear the planting's mark, and are not just being deleted.
+/// Returns the addresses of the servers that have this forest instance's labels and are not being deleted.
 pub fn hosts(servers: &[Server], mark: &Mark, v6: bool) -> Hosts {
     let stays = |server: &&Server| server.status != ServerStatus::Deleting;
     let ours = servers.iter().filter(|server| mark.is_on(&server.labels)).filter(stays);
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_is_known_by_name_and_mark() {
+    fn servers_are_matched_to_nodes_by_name_and_labels() {
         let server = |name: &str, planting: &str| -> Server {
             let labels =
                 json!({"managed-by": "morpheus", "forest": "grove", "planting": planting, "node": name});

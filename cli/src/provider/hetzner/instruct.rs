@@ -1,5 +1,5 @@
-//! What new machines of a forest are told, each with an account of its own on the Storage Box where it can have one; and the end
-//! of those accounts.
+//! Gives each new machine its user data and, where possible, its own Storage Box subaccount. Also replaces and deletes
+//! those accounts.
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -25,7 +25,7 @@ use crate::forest::teardown::Fate;
 use crate::plain;
 use crate::ui::progress::Progress;
 
-/// Tells each new machine what it needs.
+/// Builds the user data for each new machine.
 pub(super) struct Instructions<'a> {
     pub(super) site: &'a Site,
     pub(super) telling: Telling<'a>,
@@ -49,7 +49,8 @@ impl Instruct for Instructions<'_> {
 }
 
 impl Site {
-    /// Ends accounts that nobody uses since this command. What cannot be ended now ends with its node.
+    /// Deletes the accounts that this command left unused. A failure is only logged, because the account is deleted
+    /// with its node later.
     pub(super) async fn tidy(&self, accounts: &Accounts, mark: &Mark, before: &[Subaccount]) {
         let tidied = async {
             let servers = self.api()?.servers(&mark.forest_selector()).await?;
@@ -60,8 +61,8 @@ impl Site {
         }
     }
 
-    /// Ends the accounts of nodes of which `is_gone` says so. Where no machine says that there are any, it is no matter that the
-    /// provider does not tell of Storage Boxes.
+    /// Deletes the accounts of the nodes for which `is_gone` returns true. A failure to list Storage Boxes is only
+    /// logged if the servers' labels show that no node has an account.
     pub(super) async fn end_accounts(
         &self,
         mark: &Mark,
@@ -83,7 +84,8 @@ impl Site {
         Ok(accounts.end(gone.map(|account| account.id).collect()).await?)
     }
 
-    /// Gives a node another account at the share. It opens the share by the new one before the old one ends.
+    /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
+    /// deleted.
     pub(super) async fn new_account(
         &self,
         forest: &Forest<'_, Self>,
@@ -106,7 +108,7 @@ impl Site {
         let told = json!({
             "source": share.source, "username": share.username, "password": share.password.expose(),
         });
-        // Where that fails it may have been done all the same: the new account stays.
+        // If this fails, the remount may still have happened, so the new account is kept.
         let told = forest.tell(node, &["remount"], &Secret::from(told.to_string()), progress).await?;
         self.name_account(&mark, node, id).await?;
         let replaced = told["replaced"].as_str().unwrap_or_default();
@@ -126,7 +128,7 @@ impl Site {
         Ok(())
     }
 
-    /// Writes on a node's machine which account it has.
+    /// Records the account's ID in a label on the node's server.
     async fn name_account(&self, mark: &Mark, node: &NodeId, account: u64) -> Result<(), Failure> {
         let api = self.api()?;
         let servers = api.servers(&mark.forest_selector()).await?;
@@ -137,7 +139,7 @@ impl Site {
         Ok(api.set_labels(server.id, &labels).await?)
     }
 
-    /// Takes down all of a forest that its provider has: machines, what they stand on, and their accounts.
+    /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.
     pub(super) async fn fell_whole(&self, registry: &Registry, plan: &Plan) -> Result<Vec<Fate>, Failure> {
         let (api, mark) = (self.api()?, plan.mark());
         let servers = api.servers(&mark.forest_selector()).await?;

@@ -1,4 +1,4 @@
-//! The journals of a forest's nodes, over ssh, all at once.
+//! Reads the systemd journals of a forest's nodes concurrently over SSH.
 
 use std::net::IpAddr;
 use std::process::Stdio;
@@ -17,18 +17,19 @@ use crate::forest::logs::Line;
 use crate::forest::provider::Span;
 use crate::plain;
 
-/// Without --since so many lines of each node are shown.
+/// Default number of lines per node without `--since`.
 const LINES: &str = "1000";
-/// Of what ssh complains no more is told, in bytes.
+/// Maximum number of bytes of ssh's stderr to report.
 const COMPLAINT: u64 = 2000;
 
-/// A line of a node's journal, or how its ssh ended.
+/// A line of a node's journal, or the exit result of its ssh process.
 enum Heard {
     Line(NodeId, String),
     End(NodeId, Result<(), String>),
 }
 
-/// `command`: where a node is, and what runs words there.
+/// Passes the nodes' journal lines to the callback until it returns `false`. `command` returns a node's address and a
+/// command that runs the given arguments there.
 pub(crate) async fn read(
     command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), Failure>,
     nodes: Vec<NodeId>,
@@ -38,7 +39,7 @@ pub(crate) async fn read(
     let words = journalctl(span);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let (hear, mut heard) = mpsc::channel(256);
-    // Whoever stops reading in the middle ends them all.
+    // Dropping the set on an early return aborts all readers.
     let mut following = JoinSet::new();
     for node in nodes {
         let (ip, command) = command(&node, &words)?;
@@ -65,7 +66,7 @@ pub(crate) async fn read(
     Err(Failure::new(Reason::SshFailed, message))
 }
 
-/// What is run on a node. The agent writes the lines of its children into its own journal.
+/// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
 fn journalctl(span: Span) -> Vec<String> {
     let since = span.from.map(|from| format!("--since=@{}", from.as_second()));
     let tail = span.tail.map(|tail| tail.to_string());
@@ -76,12 +77,12 @@ fn journalctl(span: Span) -> Vec<String> {
     fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
 }
 
-/// The time and the text of a line of `journalctl --output=json`.
+/// Parses the timestamp and the message from a line of `journalctl --output=json`.
 fn entry(text: &str) -> Option<(Option<Timestamp>, String)> {
     let value: Value = serde_json::from_str(text).ok()?;
     let micros = value.get("__REALTIME_TIMESTAMP").and_then(Value::as_str).and_then(|text| text.parse().ok());
     let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
-    // A message that is not UTF-8 is a list of bytes.
+    // A message that is not valid UTF-8 is encoded as an array of bytes.
     let message = match value.get("MESSAGE")? {
         Value::String(text) => text.clone(),
         Value::Array(bytes) => {
@@ -102,7 +103,7 @@ async fn follow(mut command: Command, node: NodeId, ip: IpAddr, hear: mpsc::Send
         };
         let mut complaint = String::new();
         let complain = async {
-            // What cannot be read is no complaint.
+            // Stderr only adds detail to the error, so a read failure is ignored.
             let _ = err.take(COMPLAINT).read_to_string(&mut complaint).await;
         };
         let mut lines = BufReader::new(out).lines();
@@ -121,7 +122,7 @@ async fn follow(mut command: Command, node: NodeId, ip: IpAddr, hear: mpsc::Send
         }
     }
     .await;
-    // Nobody listens any more where the command has ended.
+    // The receiver is gone if the command has already finished.
     let _ = hear.send(Heard::End(node, end)).await;
 }
 
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_lines_are_asked_for_as_are_wanted() {
+    fn journalctl_arguments_follow_since_and_tail() {
         let words = |from: Option<Timestamp>, tail| journalctl(Span { from, follow: false, tail }).join(" ");
         assert!(words(None, None).ends_with("--quiet --lines=1000"));
         assert!(words(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_the_journal_are_read_with_their_time() {
+    fn journal_lines_are_parsed_with_their_timestamp() {
         let line =
             r#"{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted","_PID":"7"}"#;
         let (time, text) = entry(line).unwrap();

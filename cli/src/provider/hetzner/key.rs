@@ -1,4 +1,4 @@
-//! The person's public key: found, and known to be one. A private key is never read further than its first line.
+//! Finds and validates the operator's SSH public key. A private key is rejected by its first line and never displayed.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use crate::config::Machine;
 use crate::environment::Environment;
 use crate::failure::Failure;
 
-/// Where keys usually lie, below the home.
+/// Default key paths, relative to the home directory.
 const USUAL: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];
-/// No public key is longer, in bytes.
+/// Maximum size of a public key file, in bytes.
 const LONGEST: u64 = 16_384;
 
-/// The configured key, else the first of the usual ones; `None`: there is none.
+/// Returns the configured key, or else the first default key that exists. Returns `None` if there is none.
 ///
 /// # Errors
-/// [`Failure`] where the configured file cannot be read, or holds no public key.
+/// Returns a [`Failure`] if the file cannot be read or does not contain a public key.
 pub fn find(machine: &Machine, env: &Environment) -> Result<Option<PublicKey>, Failure> {
     let home = env.get("HOME").map(PathBuf::from);
     let path = match &machine.key_path {
@@ -53,7 +53,7 @@ fn read(path: &Path) -> Result<String, Failure> {
     }
 }
 
-/// What the key is called in the project: its comment, else the user.
+/// Derives the key's name in the project from its comment, or else from the user name.
 fn name(key: &str, env: &Environment) -> String {
     let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("laptop");
     let plain: String =
@@ -75,14 +75,14 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_key_is_found_and_named() {
+    fn default_key_is_found_and_named_after_its_comment() {
         let key = in_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &Machine::default()).unwrap().unwrap();
         assert_eq!((key.name.as_str(), key.text.as_str()), ("morpheus-me@here", "ssh-rsa AAAA me@here"));
         assert_eq!(in_home(".ssh/other", "x", &Machine::default()), Ok(None));
     }
 
     #[test]
-    fn what_is_no_public_key_is_refused_and_not_shown() {
+    fn invalid_public_key_is_rejected_without_showing_its_contents() {
         let machine = Machine { key_path: Some("key".into()), ..Machine::default() };
         for (text, part) in [
             ("-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2", "is a private key"),

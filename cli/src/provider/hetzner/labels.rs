@@ -1,16 +1,16 @@
-//! Names and labels of everything that is made. `planting` tells two forests of one name apart that were planted
-//! from different registries, or one after the other. Pure.
+//! Names and labels of all created resources. A random instance label distinguishes forests of the same name that were
+//! planted from different registries or at different times. The module is pure.
 
 use forest_core::id::{ForestId, NodeId};
 
 use super::api::wire::{Labels, Rule};
 use crate::forest::record::number;
 
-/// On everything that is ours.
+/// Label on every resource that morpheus manages.
 pub const MANAGED: (&str, &str) = ("managed-by", "morpheus");
-/// So many servers fit into one placement group.
+/// Maximum number of servers in a placement group.
 const GROUP: u64 = 10;
-/// What the firewall lets in; whom each of these answers is the business of the node's own.
+/// TCP ports that the cloud firewall opens to all sources. Restricting the sources is left to each node.
 const PORTS: [(&str, &str); 7] = [
     ("22", "ssh"),
     ("6222", "routes between the nodes"),
@@ -21,39 +21,39 @@ const PORTS: [(&str, &str); 7] = [
     ("8223", "the agent's health"),
 ];
 
-/// The mark of one planting of a forest.
+/// Identifies one instance of a forest in resource labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mark {
     pub forest: ForestId,
-    /// Which planting: random, made when the forest was recorded.
+    /// Random instance ID, generated when the forest was added to the registry.
     pub planting: String,
 }
 
 impl Mark {
-    /// The labels of what belongs to the whole forest.
+    /// Returns the labels for forest-wide resources.
     pub fn labels(&self) -> Labels {
         let pairs = [MANAGED, ("forest", self.forest.as_str()), ("planting", &self.planting)];
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
-    /// The labels of a node's server.
+    /// Returns the labels for a node's server.
     pub fn node_labels(&self, node: &NodeId) -> Labels {
         let mut labels = self.labels();
         labels.insert("node".to_owned(), node.to_string());
         labels
     }
 
-    /// Are these the labels of something of this planting?
+    /// Returns whether a resource with these labels belongs to this forest instance.
     pub fn is_on(&self, labels: &Labels) -> bool {
         self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// Everything of the forest, of other plantings too.
+    /// Returns a selector for the resources of every forest with this name, including other instances.
     pub fn forest_selector(&self) -> String {
         crate::provider::hetzner::api::calls::selector(&[MANAGED, ("forest", self.forest.as_str())])
     }
 
-    /// The servers that the firewall stands before: those that are still to come too.
+    /// Returns the selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
         crate::provider::hetzner::api::calls::selector(&[
             ("forest", self.forest.as_str()),
@@ -65,14 +65,14 @@ impl Mark {
         format!("morpheus-{}", self.forest)
     }
 
-    /// The name of a node's placement group. Numbers of nodes are never used again, so none is ever too full.
+    /// Returns the name of a node's placement group. Node numbers are never reused, so a group cannot overflow.
     pub fn group(&self, node: &NodeId) -> String {
         let number = number(node.as_str()).unwrap_or(1);
         format!("morpheus-{}-{}", self.forest, number.saturating_sub(1) / GROUP + 1)
     }
 }
 
-/// The rules of a forest's firewall.
+/// Returns the rules of a forest's firewall.
 pub fn rules() -> Vec<Rule> {
     let open = |protocol: &str, port: Option<&str>, what: &str| Rule {
         direction: "in".to_owned(),
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_numbers_share_a_group() {
+    fn ten_consecutive_nodes_share_a_placement_group() {
         let mark = Mark { forest: "grove".parse().unwrap(), planting: "p".to_owned() };
         let group = |n: u64| mark.group(&format!("grove-node-{n}").parse().unwrap());
         assert_eq!((group(1), group(10)), ("morpheus-grove-1".to_owned(), "morpheus-grove-1".to_owned()));

@@ -1,7 +1,7 @@
-//! Cloud mode: the nodes of a forest are servers of a provider.
+//! The Hetzner provider, which runs a forest's nodes on Hetzner Cloud servers.
 //!
-//! What to do next is always worked out from what there is, so that a command that was cut short anywhere is
-//! finished by running it again:
+//! The next steps are always derived from the observed state, so a command that was interrupted at any point can be
+//! completed by running it again:
 //!
 //! ```text
 //!   wish (record, configuration) ──┐
@@ -10,8 +10,8 @@
 //!                                                    └────────── looked at again ◄──────┘
 //! ```
 //!
-//! Everything that is made bears labels and a name that follows from the forest; the API lets a name be had once,
-//! so nothing comes twice, neither after a lost answer nor with two laptops at the same moment.
+//! Every created resource has labels and a name derived from the forest. The API enforces unique names, so neither a
+//! lost response nor two concurrent commands can create a duplicate.
 
 pub mod accounts;
 pub mod api;

@@ -1,8 +1,8 @@
-//! Which machines may be had for a forest, the best first, with their prices: from the configuration and what the
-//! API offers at this moment. Pure but for the asking.
+//! Lists the server types and locations that a forest can use, best first and with prices, from the configuration and
+//! the API's current catalogue. Apart from fetching the catalogue, the module is pure.
 //!
-//! The API's word on stock is a hint alone: what is said to be sold out was had, and the other way round. So it is
-//! shown, and the order is the configuration's: every type at the wished location, then at its neighbours.
+//! The availability that the API reports has been observed to be wrong in both directions, so it is only displayed. The
+//! order follows the configuration: every type in the preferred location, then in the neighbouring locations.
 
 use forest_core::reason::Reason;
 use forest_core::suggest::nearest;
@@ -14,12 +14,12 @@ use super::api::{ApiError, Hetzner};
 use crate::config::Machine;
 use crate::failure::Failure;
 
-/// Without a type in the configuration: the cheapest with this many cores and GB of memory.
+/// Minimum cores and GB of memory if no type is configured. The cheapest type that meets them is preferred.
 const MODEST: (u32, f64) = (2, 4.0);
-/// So many of them are tried.
+/// Number of the cheapest types to try.
 const CHOICES: usize = 3;
 
-/// A machine that may be had.
+/// A server type in a location where it can be ordered.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Offer {
     pub server_type: String,
@@ -27,27 +27,27 @@ pub struct Offer {
     /// `x86` or `arm`.
     pub architecture: String,
     pub image: u64,
-    /// What it costs an hour.
+    /// Price per hour.
     pub hourly: Price,
-    /// What it costs a month, at most.
+    /// Maximum price per month.
     pub monthly: Price,
-    /// Is it said to be in stock?
+    /// Availability as reported by the API, if known.
     pub hinted: Option<bool>,
 }
 
-/// What the API offers.
+/// The API's catalogue of server types, locations and images.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Catalogue {
     pub types: Vec<ServerType>,
     pub locations: Vec<Location>,
-    /// The images of the wished name.
+    /// The images with the configured name.
     pub images: Vec<Image>,
-    /// In which money prices are.
+    /// Currency of the prices.
     pub currency: String,
 }
 
 impl Catalogue {
-    /// Asks for it.
+    /// Fetches the catalogue.
     pub async fn fetch(api: &Hetzner, image: &str) -> Result<Self, ApiError> {
         let (types, locations, images, currency) =
             try_join!(api.server_types(), api.locations(), api.images(image), api.currency())?;
@@ -55,10 +55,10 @@ impl Catalogue {
     }
 }
 
-/// The offers for `wanted`, the best first; never none.
+/// Returns the offers for `wanted`, best first. The list is never empty.
 ///
 /// # Errors
-/// [`Failure`] naming the value of the configuration that leads nowhere, and what there is instead.
+/// Returns a [`Failure`] that names the configuration value that matches nothing, and suggests alternatives.
 pub fn offers(wanted: &Machine, catalogue: &Catalogue, now: Timestamp) -> Result<Vec<Offer>, Failure> {
     let places = places(wanted, catalogue)?;
     let types = types(wanted, catalogue, now)?;
@@ -81,7 +81,7 @@ pub fn offers(wanted: &Machine, catalogue: &Catalogue, now: Timestamp) -> Result
     Ok(offers)
 }
 
-/// The wished location, then the others of its zone.
+/// Returns the preferred location, followed by the others in its network zone.
 fn places<'a>(wanted: &Machine, catalogue: &'a Catalogue) -> Result<Vec<&'a str>, Failure> {
     let all = || catalogue.locations.iter().map(|location| location.name.as_str());
     let Some(home) = catalogue.locations.iter().find(|location| location.name == wanted.location) else {
@@ -96,7 +96,7 @@ fn places<'a>(wanted: &Machine, catalogue: &'a Catalogue) -> Result<Vec<&'a str>
     Ok(std::iter::once(home.name.as_str()).chain(others).collect())
 }
 
-/// The wished types, then those for want of them; never none.
+/// Returns the preferred type followed by the fallback types, omitting retired ones. The list is never empty.
 fn types<'a>(
     wanted: &Machine,
     catalogue: &'a Catalogue,
@@ -123,7 +123,7 @@ fn types<'a>(
     Ok(found)
 }
 
-/// The cheapest machines that are large enough, of the usual architecture.
+/// Returns the cheapest x86 types that are large enough.
 fn cheapest<'a>(
     wanted: &Machine,
     catalogue: &'a Catalogue,
@@ -152,10 +152,10 @@ fn cheapest<'a>(
     Ok(all.into_iter().take(CHOICES).map(|(_, kind)| kind).collect())
 }
 
-/// A type at a place, if it is offered there.
+/// Returns the offer for a type in a location, if the type is offered there.
 fn offer(kind: &ServerType, place: &str, image: u64, now: Timestamp) -> Option<Offer> {
     let price = kind.prices.iter().find(|price| price.location == place)?;
-    // An API that says nothing about places has them in its prices.
+    // If the API lists no locations for the type, its prices imply them.
     let here = kind.locations.iter().find(|location| location.name == place);
     let open = match here {
         Some(here) => !is_over(here.deprecation.as_ref(), now),
@@ -180,7 +180,7 @@ fn image(wanted: &Machine, catalogue: &Catalogue, architecture: &str) -> Result<
     })
 }
 
-/// Is it no more to be had?
+/// Returns whether a deprecated type can no longer be ordered at `now`.
 pub fn is_over(deprecation: Option<&Deprecation>, now: Timestamp) -> bool {
     let end = deprecation.and_then(|gone| gone.unavailable_after.parse::<Timestamp>().ok());
     end.is_some_and(|end| end <= now)

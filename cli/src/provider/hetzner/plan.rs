@@ -1,5 +1,5 @@
-//! What to do next so that the nodes of a forest have servers. Pure: from the wish and what is seen to steps that
-//! may be done at once. No steps: all is there.
+//! Plans the creation of a forest's servers. A pure function maps the desired and the observed state to steps that can
+//! run concurrently. An empty plan means that everything exists.
 
 use std::collections::BTreeSet;
 
@@ -12,30 +12,30 @@ use super::labels::Mark;
 use super::seen::Seen;
 use crate::failure::Failure;
 
-/// What is wanted.
+/// The desired cloud resources.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Wish {
-    /// Whose.
+    /// The forest instance that owns the resources.
     pub mark: Mark,
     /// The nodes that need a server.
     pub nodes: Vec<NodeId>,
-    /// Who may log in.
+    /// SSH key that may log in.
     pub key: Option<PublicKey>,
-    /// What the firewall lets in.
+    /// Firewall rules.
     pub rules: Vec<Rule>,
 }
 
-/// A public key of the person's.
+/// The operator's SSH public key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey {
-    /// What it is called in the project, unless it is there under another name.
+    /// Name under which the key is uploaded, unless the project already has it under another name.
     pub name: String,
-    /// As in its `.pub` file.
+    /// The key in the format of a `.pub` file.
     pub text: String,
 }
 
 impl PublicKey {
-    /// The one of these that is the same key; its name and comment may be others.
+    /// Finds this key in `keys` by its key data, ignoring name and comment.
     pub fn among<'a>(&self, keys: &'a [SshKey]) -> Option<&'a SshKey> {
         let data = |text: &str| text.split_whitespace().nth(1).map(str::to_owned);
         let own = data(&self.text)?;
@@ -43,58 +43,58 @@ impl PublicKey {
     }
 }
 
-/// One thing to do.
+/// One step of the plan.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     Key,
     Firewall,
-    /// Give the firewall its rules.
+    /// Set the rules of the firewall with this ID.
     Rules(u64),
-    /// Make the placement group of this name.
+    /// Create the placement group with this name.
     Group(String),
-    /// Make a node's server.
+    /// Create a node's server.
     Server {
         node: NodeId,
         offer: usize,
-        /// The number of its firewall.
+        /// ID of the firewall to apply.
         firewall: u64,
         group: u64,
-        /// The number of the key that may log in.
+        /// ID of the SSH key that may log in.
         key: Option<u64>,
     },
-    /// Give a node's server power.
+    /// Power on the server with this ID.
     PowerOn(u64),
-    /// Delete a server whose making failed.
+    /// Delete a server whose creation failed.
     Discard(u64),
-    /// A server is just being deleted: look again a little later.
+    /// Wait and plan again, because a server is being deleted.
     Wait,
 }
 
-/// What this command has learnt, and no listing tells.
+/// Failures that this command has encountered and that API listings do not reveal.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Learnt {
-    /// Offers that are sold out.
+    /// Indexes of the offers that are sold out.
     pub sold_out: BTreeSet<usize>,
-    /// Names that were refused as taken.
+    /// Names that the API rejected as already in use.
     pub taken: BTreeSet<String>,
-    /// Servers whose making failed.
+    /// IDs of the servers whose creation failed.
     pub failed: BTreeSet<u64>,
 }
 
-/// Why there is no next step.
+/// Reason why the plan cannot proceed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocked {
-    /// Things of a forest of this name that is not ours.
+    /// The project has resources of another forest instance with the same name.
     #[error("the project has things of another forest {forest}: {}", .names.join(", "))]
     Strangers {
         forest: String,
-        /// What they are called.
+        /// Names of those resources.
         names: Vec<String>,
     },
-    /// The name is had by something without our labels.
+    /// A resource without this forest's labels already has the name.
     #[error("the project has something else named {0}")]
     Taken(String),
-    /// Nothing is to be had.
+    /// All offers are sold out.
     #[error("every machine that was asked for is sold out")]
     SoldOut,
 }
@@ -110,7 +110,7 @@ impl From<Blocked> for Failure {
 }
 
 impl Learnt {
-    /// Takes up how a step failed. `false`: nothing is learnt from it, and the command ends.
+    /// Records a failed step. Returns `false` if planning again cannot help, in which case the command must fail.
     pub fn note(&mut self, wish: &Wish, step: &Step, err: &ApiError) -> bool {
         match (step, err.code()) {
             (Step::Server { offer, .. }, Some(Code::Unavailable)) => {
@@ -120,7 +120,7 @@ impl Learnt {
                 let Some(name) = step.makes(wish) else { return false };
                 self.taken.insert(name);
             }
-            // Somebody else has deleted it meanwhile: looking again tells.
+            // The resource was deleted concurrently, which the next listing will show.
             (Step::PowerOn(_) | Step::Discard(_) | Step::Rules(_), Some(Code::NotFound)) => {}
             _ => return false,
         }
@@ -129,7 +129,7 @@ impl Learnt {
 }
 
 impl Step {
-    /// The name of what it makes.
+    /// Returns the name of the resource that the step creates.
     fn makes(&self, wish: &Wish) -> Option<String> {
         match self {
             Self::Key => wish.key.as_ref().map(|key| key.name.clone()),
@@ -141,13 +141,14 @@ impl Step {
     }
 }
 
-/// The steps to be done next, all at once; there are `offers` of them, the best first.
+/// Returns the next steps, which can run concurrently. `offers` is the number of offers, which are tried in index
+/// order.
 pub fn steps(wish: &Wish, offers: usize, seen: &Seen, learnt: &Learnt) -> Result<Vec<Step>, Blocked> {
     let names = seen.strangers(&wish.mark);
     if !names.is_empty() {
         return Err(Blocked::Strangers { forest: wish.mark.forest.to_string(), names });
     }
-    // What servers need comes first: they are guarded from their first moment.
+    // Create the supporting resources first, so that servers are behind the firewall from the start.
     let steps = match Ground::find(wish, seen) {
         Ok(ground) => servers(wish, offers, seen, learnt, &ground)?,
         Err(missing) => missing,
@@ -159,14 +160,14 @@ pub fn steps(wish: &Wish, offers: usize, seen: &Seen, learnt: &Learnt) -> Result
     }
 }
 
-/// What servers stand on.
+/// The supporting resources that must exist before servers are created.
 struct Ground<'a> {
     firewall: &'a Firewall,
     key: Option<u64>,
 }
 
 impl<'a> Ground<'a> {
-    /// It, or the steps that make it.
+    /// Returns the supporting resources, or the steps that are needed to complete them.
     fn find(wish: &Wish, seen: &'a Seen) -> Result<Self, Vec<Step>> {
         let mut missing = Vec::new();
         let key = wish.key.as_ref().map(|key| key.among(&seen.keys));
@@ -212,7 +213,7 @@ fn servers(
     Ok(steps)
 }
 
-/// What a server that is there needs.
+/// Returns the step that an existing server needs, if any.
 fn tend(server: &Server, learnt: &Learnt) -> Option<Step> {
     match server.status {
         ServerStatus::Deleting => Some(Step::Wait),
@@ -222,7 +223,7 @@ fn tend(server: &Server, learnt: &Learnt) -> Option<Step> {
     }
 }
 
-/// The order of rules and of their networks says nothing, nor does what they are called.
+/// Compares rule sets, ignoring descriptions and the order of rules and source networks.
 fn same_rules(one: &[Rule], other: &[Rule]) -> bool {
     let plain = |rules: &[Rule]| -> BTreeSet<Rule> {
         let plain = |rule: &Rule| {

@@ -1,5 +1,5 @@
-//! Looking whether new nodes can be made, before anything costs money: token, machines, key, programs, the way to the
-//! nodes, names. Nothing is changed.
+//! Checks that new nodes can be created before any cost is incurred: token, server types, SSH key, binaries,
+//! connectivity and names. The checks change nothing.
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -26,31 +26,32 @@ use crate::forest::shelf::{self, Programs};
 use crate::plain;
 use crate::ui::counted;
 
-/// What is known before anything is done.
+/// Results of the preflight checks.
 pub struct Prepared {
-    /// Which machines may be had, the best first.
+    /// Candidate server types and locations, best first.
     pub offers: Vec<Offer>,
-    /// In which money their prices are.
+    /// Currency of their prices.
     pub currency: String,
-    /// Who may log in.
+    /// SSH key that may log in.
     pub key: PublicKey,
-    /// What new nodes are given: nothing that the registry alone knows.
+    /// Binaries for the new nodes. None of them is trusted on the basis of the registry alone.
     pub programs: Programs,
-    /// What the registry says that the others run.
+    /// Binaries that the existing nodes run, according to the registry.
     pub said: Option<Programs>,
-    /// Where programs come from that are not on the share yet; `None`: they are all there.
+    /// Sources of the binaries to upload, or `None` if all are already on the share.
     pub supplies: Option<Supplies>,
-    /// The accounts by which they open the share; `None`: by the one that is configured.
+    /// Manager of the per-node Storage Box accounts, or `None` if the nodes use the configured account.
     pub accounts: Option<Accounts>,
-    /// What a person should know.
+    /// Notes for the operator.
     pub notes: Vec<String>,
 }
 
 impl Site {
-    /// Looks whether `count` nodes can be made; for a forest that is there, with what it runs already.
+    /// Checks that `count` nodes can be created. For an existing forest, takes into account the binaries that it
+    /// already runs.
     ///
     /// # Errors
-    /// [`Failure`] naming the first thing that would go wrong, and what to do.
+    /// Returns a [`Failure`] with the first problem found and its remedy.
     pub(super) async fn look_ahead(
         &self,
         registry: &Registry,
@@ -96,7 +97,7 @@ impl Site {
         Ok(Prepared { offers, currency, key, programs, said, supplies, accounts, notes })
     }
 
-    /// What it means that no node gets an account of its own.
+    /// Returns the warning that all nodes will share the configured account.
     fn shared(&self) -> String {
         let username = &self.share.username;
         format!(
@@ -105,8 +106,8 @@ impl Site {
         )
     }
 
-    /// What new nodes are to run, and where it comes from unless it lies on the share already. `known`: what the
-    /// registry says that the others run.
+    /// Returns the binaries for new nodes, and their sources unless they are already on the share. `known` holds the
+    /// binaries that the existing nodes run, according to the registry.
     async fn supplies(
         &self,
         known: Option<(&Programs, &Mark)>,
@@ -136,7 +137,7 @@ impl Site {
         };
         let here = found.as_ref().ok().map(Supplies::record);
         match (agreed(said, &given, here.as_ref(), args), found) {
-            // What was named, and is no program, says more than that it is missing.
+            // If a specified file is invalid, that error is more useful than one about a missing binary.
             (Err(_), Err(found)) if args.is_any() => Err(found),
             // The download might have provided the missing binary, so its failure is the cause.
             (Err(_), Err(found))
@@ -158,10 +159,10 @@ impl Site {
         Ok(true)
     }
 
-    /// Nothing in the project has a name that is to be given.
+    /// Checks that no unrelated server in the project has the name of one of these nodes.
     ///
     /// # Errors
-    /// [`Failure`] naming what is in the way.
+    /// Returns a [`Failure`] that names the conflicting server.
     pub async fn names_are_free(&self, mark: &Mark, nodes: &[NodeId]) -> Result<(), Failure> {
         let servers = self.api()?.servers("").await?;
         let ours = |server: &Server| mark.is_on(&server.labels);
@@ -180,12 +181,12 @@ impl Site {
     }
 }
 
-/// Is the offer's machine of this architecture, in the words of compilers?
+/// Returns whether the offer has this architecture, given as a target name such as `x86_64`.
 fn is_of(offer: &Offer, architecture: &str) -> bool {
     Architecture::of_api(&offer.architecture).is_some_and(|of| of.name() == architecture)
 }
 
-/// What a forest of `all` nodes means to NimsForest.
+/// Returns a note on how NimsForest behaves in a forest of `all` nodes, if there is more than one.
 fn roles(kind: EngineKind, all: usize) -> Option<String> {
     (kind == EngineKind::Nimsforest && all > 1).then(|| {
         format!(
@@ -198,7 +199,7 @@ fn roles(kind: EngineKind, all: usize) -> Option<String> {
 
 fn connections(registry: &Registry, more: usize) -> Option<String> {
     let planned = shelf::connections(registry) + more;
-    // One is the laptop's own.
+    // The CLI needs one connection too.
     (planned + 1 > CONNECTIONS).then(|| {
         format!(
             "{} will hold a connection to the share each; a StorageBox is known to take about {CONNECTIONS} of an \

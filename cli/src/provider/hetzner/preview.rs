@@ -1,4 +1,4 @@
-//! What planting in the cloud would do: which machines, where, at what price, and what they are told.
+//! Renders the dry run of a cloud `plant`: server types, locations, prices and user data.
 
 use forest_core::id::NodeId;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::ui::counted;
 use crate::ui::table::table;
 
-/// Everything that would be done, for programs and for people.
+/// Returns the preview as JSON and as text.
 pub(super) fn of(site: &Site, plan: &Plan, prepared: &Prepared) -> Result<(Value, String), Failure> {
     let programs = &prepared.programs;
     let (gifts, monitoring) = (&plan.gifts, plan.monitoring);
@@ -115,7 +115,7 @@ fn price(price: &Price) -> Value {
     json!({"net": price.net, "gross": price.gross})
 }
 
-/// So many times a price.
+/// Multiplies a price by `count`.
 fn total(price: &Price, count: usize) -> Price {
     #[expect(clippy::cast_precision_loss, reason = "a number of servers")]
     let times = |text: &str| {
@@ -124,7 +124,7 @@ fn total(price: &Price, count: usize) -> Price {
     Price { net: times(&price.net), gross: times(&price.gross) }
 }
 
-/// The API gives ten digits.
+/// Rounds a price to four decimals. The API returns ten.
 fn four(text: &str) -> String {
     text.parse::<f64>().map_or_else(|_| text.to_owned(), |price| format!("{price:.4}"))
 }

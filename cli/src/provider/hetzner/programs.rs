@@ -1,4 +1,5 @@
-//! The programs that nodes run: found on the laptop, looked into before anything costs money, and put onto the share.
+//! Finds the binaries for the nodes on the CLI host, validates them before any cost is incurred, and provides them for
+//! upload to the share.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -19,39 +20,39 @@ use crate::forest::{engines, fetch};
 use crate::nats_release;
 use crate::ui::progress::Progress;
 
-/// The directory of programs on the share.
+/// Directory of binaries on the share.
 pub const BIN: &str = "bin";
-/// So many bytes of a program's SHA-256 stand in its name.
+/// Number of bytes of a binary's SHA-256 that appear in its file name.
 const PREFIX: usize = 8;
 
-/// For which machines programs are wanted.
+/// The target platform that the binaries must run on.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     pub architecture: Architecture,
     pub image: String,
 }
 
-/// Where a program comes from.
+/// Source of a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Source {
     File(PathBuf),
-    /// It lies there already.
+    /// The binary is already on the share.
     Share,
     Url(Download),
 }
 
-/// A program, looked into.
+/// A binary and its source.
 #[derive(Debug, Clone)]
 pub struct Program {
-    /// As it lies on the share.
+    /// File name and digest on the share.
     pub shelved: Shelved,
-    /// What it is; `None`: it is fetched when it is put there.
+    /// The validated contents, or `None` if the binary has not been loaded or downloaded.
     bytes: Option<Arc<Vec<u8>>>,
     source: Source,
     name: &'static str,
 }
 
-/// The programs of new nodes.
+/// The binaries for new nodes.
 #[derive(Debug, Clone)]
 pub struct Supplies {
     wanted: Wanted,
@@ -62,11 +63,11 @@ pub struct Supplies {
 }
 
 impl Supplies {
-    /// Finds and checks them: as the command line says, else as configured, else beside morpheus and in PATH.
-    /// If that yields no supported nats-server, `downloader` provides one.
+    /// Finds and validates the binaries. The command line takes precedence, then the configuration, then the directory
+    /// of morpheus and `PATH`. If that yields no supported nats-server, `downloader` provides one.
     ///
     /// # Errors
-    /// [`Failure`] naming what is missing, or does not run on such machines.
+    /// Returns a [`Failure`] that names the binary that is missing or cannot run on the target platform.
     pub(crate) async fn find(
         args: &args::Programs,
         engine: &Engine,
@@ -112,10 +113,11 @@ impl Supplies {
         Ok(Self { kind, agent, engine: program, witness, wanted })
     }
 
-    /// Those that are to take the place of `before`: these files, checked, and the rest as it was.
+    /// Returns the binaries for an upgrade from `before`. The given files are validated and replace their counterparts,
+    /// and the rest are unchanged.
     ///
     /// # Errors
-    /// [`Failure`] naming what does not run on such machines.
+    /// Returns a [`Failure`] that names the binary that cannot run on the target platform.
     pub fn newer(
         before: &Programs,
         agent: Option<&Path>,
@@ -124,7 +126,7 @@ impl Supplies {
     ) -> Result<Self, Failure> {
         let program = |name, file: Option<&Path>, by, known: &Shelved| match file {
             Some(file) => Program::of_file(name, named(file, by)?, &wanted),
-            // It lies on the share already.
+            // This binary is already on the share.
             None => Ok(Program::known(name, known)),
         };
         let kind = before.engine_kind;
@@ -137,7 +139,7 @@ impl Supplies {
         })
     }
 
-    /// As they are recorded.
+    /// Returns the binaries in the form that the registry stores.
     pub fn record(&self) -> Programs {
         Programs {
             architecture: self.wanted.architecture.name().to_owned(),
@@ -152,10 +154,10 @@ impl Supplies {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 
-    /// The bytes of the program that is recorded so, fetched and looked into if need be.
+    /// Returns the contents of the binary `due`, downloading and validating it if necessary.
     ///
     /// # Errors
-    /// [`Failure`] where this laptop has no such program, or cannot fetch it.
+    /// Returns a [`Failure`] if the CLI host does not have the binary or cannot download it.
     pub async fn bytes(&self, due: &Shelved, progress: &mut Progress) -> Result<Arc<Vec<u8>>, Failure> {
         let Some(program) = self.all().find(|program| program.shelved == *due) else {
             let message = format!(
@@ -202,7 +204,7 @@ impl Program {
         Self { shelved, bytes: None, source: Source::Url(download.clone()), name }
     }
 
-    /// Where it comes from, for people.
+    /// Describes the binary's source for display.
     pub fn from(&self) -> String {
         match &self.source {
             Source::File(path) => path.display().to_string(),
@@ -233,7 +235,7 @@ async fn find_or_download_server(
     }
 }
 
-/// What `engine` of the configuration is about.
+/// Returns the configured engine kind, or infers it from the file name of the binary or download.
 fn kind(engine: &Engine) -> EngineKind {
     let named = engine
         .binary
@@ -265,7 +267,7 @@ fn shelved(name: &str, wanted: &Wanted, sha256: Sha256) -> Shelved {
     }
 }
 
-/// A file that somebody named.
+/// Resolves an explicitly specified file. `by` is the option or key that specified it.
 fn named(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     let full = std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))?;
     match full.is_file() {
@@ -277,8 +279,8 @@ fn named(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Beside morpheus, then in PATH; one that is named after the architecture goes before the plain name, and what is
-/// for other machines is passed over. An unsupported nats-server is skipped too.
+/// Searches the directory of morpheus, then `PATH`. In each directory a name with the architecture suffix takes
+/// precedence over the plain name. Binaries for other architectures and unsupported nats-server versions are skipped.
 fn search(name: &str, wanted: &Wanted, env: &Environment) -> Result<PathBuf, Failure> {
     let beside = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let mut others = Vec::new();
@@ -327,7 +329,7 @@ fn missing(name: &str, wanted: &Wanted, others: &[String]) -> Failure {
     )
 }
 
-/// Would it run on such machines?
+/// Checks that the binary can run on the target platform and, for an engine, that its version is supported.
 fn check(name: &str, from: &str, bytes: &[u8], wanted: &Wanted) -> Result<(), Failure> {
     let needs = elf::needs(bytes)
         .map_err(|err| Failure::new(Reason::ProgramArchitecture, format!("{name}: {from} {err}")))?;

@@ -1,4 +1,4 @@
-//! What forests ask of Hetzner Cloud, and of the share that their nodes have in common.
+//! The `Provider` implementation for Hetzner Cloud servers and their Storage Box share.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -43,11 +43,11 @@ use crate::store::Store;
 use crate::ui::Ui;
 use crate::ui::progress::Progress;
 
-/// So long the provider may take to make machines: `--timeout` is for what comes after.
+/// Timeout for creating servers. `--timeout` applies only to the phases after that.
 const MAKING: Duration = Duration::from_secs(900);
-/// So long it may take to say what all costs.
+/// Timeout for the cost query.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// So long it may take to delete them.
+/// Timeout for deleting servers.
 pub(super) const DELETING: Duration = Duration::from_secs(600);
 
 impl Provider for Site {
@@ -55,9 +55,9 @@ impl Provider for Site {
     type Prepared = Prepared;
     type Newer = Newer;
 
-    /// New machines boot, fetch, and join one after the other.
+    /// Allows time for new machines to boot, download their binaries and join one at a time.
     const PLANTING: Duration = Duration::from_secs(900);
-    /// Programs are fetched, clients let go, a server restarted.
+    /// Allows time to download binaries, drain clients and restart a server.
     const RESTART: Duration = Duration::from_secs(300);
 
     fn http(&self) -> &Http {
@@ -78,12 +78,12 @@ impl Provider for Site {
         format!("machines that were made for {forest} go on running, and are paid for")
     }
 
-    /// Its programs lie on the share.
+    /// Returns a resume command without the binary options, because the binaries are stored on the share.
     fn resume(_: String, words: &str) -> String {
         format!("morpheus plant cloud {words}")
     }
 
-    /// Any laptop may work on it: what each does is told by the record.
+    /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
     fn hold(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
         if is_new {
             self.make_directories()?;
@@ -91,8 +91,8 @@ impl Provider for Site {
         Ok(None)
     }
 
-    /// From the registry, and the provider's list where that can be had: what is listed there goes before what nodes say
-    /// of themselves.
+    /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
+    /// precedence over those that nodes report.
     async fn locate(&self, registry: &Registry, plan: &Plan) -> Located {
         let (servers, mark) = (self.servers(plan).await, plan.mark());
         let hosts = servers.as_deref().map(|servers| hosts(servers, &mark, has_ipv6()));
@@ -102,7 +102,7 @@ impl Provider for Site {
             let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(Target::of);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
                 (Some(target), Ok(Some(host))) => targets.push(Target { ip: host.ip(), ..target }),
-                // It is only asked how it is.
+                // The self-reported address is used only for health queries.
                 (Some(target), Err(_)) => targets.push(target),
                 (_, host) => absent.push(missing(node, host.ok())),
             }
@@ -148,7 +148,7 @@ impl Provider for Site {
         named: &args::Programs,
         downloader: ServerDownloader<'_>,
     ) -> Result<Prepared, Failure> {
-        // A planting that was cut short goes on with what is recorded of it.
+        // An interrupted `plant` resumes from its existing record.
         let begun = if plan.is_none() { Plan::find(registry, forest) } else { None };
         let more = if begun.is_some() { 0 } else { more };
         let prepared = self.look_ahead(registry, plan.or(begun.as_ref()), more, named, downloader).await?;
@@ -202,7 +202,7 @@ impl Provider for Site {
         self.upload(programs.all(), prepared.supplies.as_ref(), progress).await?;
         let gifts = self.give(plan, brought).await?;
         let telling = Telling { forest: &plan.id, programs, gifts: &gifts, monitoring: plan.monitoring };
-        // What could not be told is found before anything is made.
+        // Detect invalid user data before any server is created.
         for node in nodes {
             telling.user_data(node, &self.share, &self.place)?;
         }
@@ -242,7 +242,7 @@ impl Provider for Site {
         };
         let seen = Seen::look(api, &mark).await?.of(&mark);
         let servers = seen.servers.iter().filter(|server| server.name == node.as_str());
-        // The machine goes, whatever becomes of its account: it costs money.
+        // Delete the server even if deleting its account fails, because the server costs money.
         let ended = self.end_accounts(&mark, &seen.servers, |other| other == node.as_str()).await;
         let ids: Vec<u64> = servers.clone().map(|server| server.id).collect();
         discard(api, &ids, DELETING).await.map_err(|err| again(err.into()))?;
@@ -275,7 +275,8 @@ impl Provider for Site {
         let mark = plan.mark();
         ssh::forget(&mark, &self.env);
         self.records.forget(&mark);
-        // What bears the forest's label still is of another planting: it is told, and left to a person.
+        // Resources that still have the forest's label belong to another instance. Report them and leave them to the
+        // operator.
         let seen = Seen::look(self.api()?, &mark).await?;
         if seen.is_empty() {
             return Ok(());
@@ -342,7 +343,7 @@ impl Provider for Site {
     }
 
     async fn bill(&self) -> Option<Bill> {
-        // Nobody waits for that where the provider is silent.
+        // The cost is optional, so do not wait long for an unresponsive API.
         let costs = tokio::time::timeout(PATIENCE, self.costs()).await.ok()?;
         costs.inspect_err(|err| tracing::info!(%err, "it is not told what all costs")).ok()
     }
@@ -362,7 +363,8 @@ impl Site {
         Ssh::new(&self.machine, &plan.mark(), &self.env)
     }
 
-    /// The forest's machines. That the provider does not tell costs a look no more than some detail.
+    /// Lists the forest's servers. A failure is logged at info level, because it only makes a status report less
+    /// detailed.
     async fn servers(&self, plan: &Plan) -> Result<Vec<Server>, Failure> {
         let listed = match self.api() {
             Ok(api) => api.servers(&plan.mark().forest_selector()).await.map_err(Failure::from),
@@ -372,7 +374,8 @@ impl Site {
     }
 }
 
-/// Why a node cannot be asked. `host`: its machine, where the provider told.
+/// Explains why a node cannot be queried. `host` is `None` if the API was unavailable, and `Some(None)` if the node has
+/// no server.
 fn missing(node: &NodeId, host: Option<Option<Host>>) -> Absent {
     let error = match host {
         Some(None) => "it has no machine: morpheus grow FOREST --repair makes one".to_owned(),

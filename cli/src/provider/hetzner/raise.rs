@@ -1,4 +1,5 @@
-//! Carries out [`super::plan`]: looks, does all steps of a round at once, waits for their actions, looks again.
+//! Executes [`super::plan`] in rounds: lists the resources, runs all planned steps concurrently, waits for their
+//! actions, and repeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,19 +24,18 @@ use crate::failure::Failure;
 use crate::ui::counted;
 use crate::ui::progress::Progress;
 
-/// Between two looks at something that only time helps.
+/// Poll interval while waiting for a server to be deleted.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a new machine is told.
+/// Per-node inputs for a new server.
 pub struct Told {
-    /// For its cloud-init.
+    /// User data for cloud-init.
     pub user_data: Secret,
-    /// The number of its account on the Storage Box, if it has one of its own.
+    /// ID of the node's own Storage Box account, if it has one.
     pub account: Option<u64>,
 }
 
-/// Whoever knows what new machines are told. It is asked right before a machine is made, and once more where another has
-/// to be tried.
+/// Source of the user data for new servers. It is called immediately before each attempt to create a server.
 pub trait Instruct {
     fn instruct<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<Told, Failure>>;
 }
@@ -46,30 +46,31 @@ impl<F: Fn(&NodeId) -> Secret> Instruct for F {
     }
 }
 
-/// Servers to be made.
+/// An operation that creates the servers for a set of nodes.
 pub struct Raising<'a> {
     pub api: &'a Hetzner,
-    /// What is wanted.
+    /// The desired resources.
     pub wish: &'a Wish,
-    /// Which machines, the best first.
+    /// Candidate server types and locations, best first.
     pub offers: &'a [Offer],
-    /// What they are told.
+    /// Source of each server's user data.
     pub instructions: &'a dyn Instruct,
-    /// Do they get an IPv4 as well?
+    /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
-    /// What the record says of the nodes now.
+    /// Reads from the registry whether the nodes are still wanted.
     pub standing: &'a dyn Fn() -> Result<Standing, Failure>,
 }
 
 impl Raising<'_> {
-    /// Makes what is missing; the servers of the nodes, in their order.
+    /// Creates the missing resources and returns the nodes' servers, in node order.
     ///
-    /// The provider does not tell what another command has taken down from what was never made; the record does. It is
-    /// read before each round, and once more at the end: a teardown that wrote into it later sees all that was made.
+    /// The API cannot distinguish a resource that another command deleted from one that never existed, but the registry
+    /// record can. The record is therefore read before each round and once more at the end. A teardown that updates the
+    /// record after that sees every created resource.
     ///
     /// # Errors
-    /// [`Failure`]; what was made stays, and the next command goes on from there, unless the nodes are not wanted any
-    /// more: then it is deleted.
+    /// Returns a [`Failure`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// there. If the nodes are no longer wanted, their resources are deleted.
     pub async fn run(&self, limit: Duration, progress: &mut Progress) -> Result<Vec<Server>, Failure> {
         let made = self.make(limit, progress).await;
         match (self.standing)() {
@@ -104,21 +105,21 @@ impl Raising<'_> {
         }
     }
 
-    /// What those are told whose machines are next.
+    /// Builds the user data for the servers that these steps create.
     async fn tell(&self, steps: &[Step]) -> Result<BTreeMap<NodeId, Told>, Failure> {
         let nodes = steps.iter().filter_map(|step| match step {
             Step::Server { node, .. } => Some(node),
             _ => None,
         });
         let mut told = BTreeMap::new();
-        // One after the other: a Storage Box makes one account at a time.
+        // This is sequential because a Storage Box creates one account at a time.
         for node in nodes {
             told.insert(node.clone(), self.instructions.instruct(node).await?);
         }
         Ok(told)
     }
 
-    /// Deletes what was made for nothing; what then is to be said.
+    /// Deletes the resources that are no longer wanted, and returns the error to report.
     async fn take_back(&self, standing: &Standing, limit: Duration) -> Failure {
         let mark = &self.wish.mark;
         let failure = unwanted(mark, standing);
@@ -148,8 +149,8 @@ impl Raising<'_> {
         discard(self.api, &servers, limit).await
     }
 
-    /// Does the steps, all at once, and waits for what they began. What one learns from is taken up; the first of
-    /// the other failures is told once all have ended.
+    /// Runs the steps concurrently and waits for their actions. Recoverable failures are recorded for the next plan.
+    /// The first unrecoverable failure is returned after all steps have finished.
     async fn round(
         &self,
         steps: &[Step],
@@ -252,7 +253,7 @@ impl Raising<'_> {
     }
 }
 
-/// What a step has begun, and the server it made, on which offer.
+/// The actions that a step started, and the ID and offer index of the server that it created, if any.
 struct Begun {
     actions: Vec<Action>,
     server: Option<(u64, usize)>,

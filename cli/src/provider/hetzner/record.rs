@@ -1,4 +1,4 @@
-//! What of a forest's record is for those in the cloud alone.
+//! The Hetzner-specific parts of a forest's registry record.
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
@@ -6,35 +6,35 @@ use forest_core::registry::Registry;
 use super::labels::Mark;
 use crate::forest::{record, shelf};
 
-/// The provider of these forests.
+/// Provider name in the records of Hetzner forests.
 pub const PROVIDER: &str = "hetzner";
 
-/// What is wanted of a forest in the cloud.
+/// Desired state of a cloud forest.
 pub type Plan = record::Plan<Option<shelf::Programs>>;
 
-/// The plan of a forest, if it is in the cloud.
+/// Returns a forest's desired state if it is a Hetzner forest.
 pub fn find(registry: &Registry, forest: &ForestId) -> Option<Plan> {
     Plan::find(registry, forest).filter(|plan| plan.provider == PROVIDER)
 }
 
 impl Plan {
-    /// The mark on everything of it.
+    /// Returns the identity that labels all of the forest's resources.
     pub fn mark(&self) -> Mark {
         Mark { forest: self.id.clone(), planting: self.planting.clone() }
     }
 }
 
-/// What the record says of nodes that are just being made.
+/// Whether the registry record still includes the nodes that are being created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
     Wanted,
-    /// These are no members any more.
+    /// These nodes are no longer members.
     Without(Vec<NodeId>),
-    /// The planting is gone, or is being removed.
+    /// The forest instance is gone or is being torn down.
     Gone,
 }
 
-/// Are these nodes of a planting still wanted?
+/// Checks whether these nodes are still members of the forest instance.
 pub fn standing(registry: &Registry, mark: &Mark, nodes: &[NodeId]) -> Standing {
     let Ok(plan) = Plan::live(registry, &mark.forest) else { return Standing::Gone };
     if plan.planting != mark.planting {

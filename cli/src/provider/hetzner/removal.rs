@@ -1,22 +1,24 @@
-//! What to do next so that nothing is left of a forest. Pure, as [`super::plan`]. No steps: all is gone.
+//! Plans the deletion of a forest's cloud resources. The module is pure, like [`super::plan`]. An empty plan means that
+//! everything is gone.
 
 use super::api::wire::{ServerStatus, SshKey};
 use super::labels::{MANAGED, Mark};
 use super::seen::Seen;
 
-/// One thing to do.
+/// One deletion step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Removal {
     Server(u64),
-    /// Take the firewall away from servers that may come.
+    /// Detach the firewall from its label selector.
     Detach(u64),
     Firewall(u64),
     Group(u64),
-    /// A server is just being deleted: look again a little later.
+    /// Wait and plan again, because a server is being deleted.
     Wait,
 }
 
-/// The steps to be done next, all at once: servers first, since what they stand on is in use until they are gone.
+/// Returns the next steps, which can run concurrently. Servers are deleted first because the firewall and placement
+/// groups are in use until then.
 pub fn steps(mark: &Mark, seen: &Seen) -> Vec<Removal> {
     let ours = seen.of(mark);
     if !ours.servers.is_empty() {
@@ -31,7 +33,7 @@ pub fn steps(mark: &Mark, seen: &Seen) -> Vec<Removal> {
     firewalls.chain(ours.groups.iter().map(|group| Removal::Group(group.id))).collect()
 }
 
-/// The keys that morpheus uploaded, which go with the last of its servers.
+/// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with its last server.
 pub fn our_keys(keys: &[SshKey]) -> Vec<u64> {
     let ours = |key: &&SshKey| key.labels.get(MANAGED.0).map(String::as_str) == Some(MANAGED.1);
     keys.iter().filter(ours).map(|key| key.id).collect()

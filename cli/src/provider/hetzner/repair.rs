@@ -1,5 +1,5 @@
-//! What of a forest does not fit together: record, machines and entries are three lists, and each may have what the
-//! others lack, after a command that was cut short or a hand in the provider's console.
+//! Detects and repairs drift between a forest's member list, its servers and its nodes' registry entries. They can
+//! diverge after an interrupted command or a manual change in the Hetzner console.
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ use crate::forest::probe::{Target, has_ipv6};
 use crate::forest::record::{Worker, drop_entries};
 use crate::ui::{Ui, counted};
 
-/// What does not fit.
+/// Drift between members, servers and registry entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Misfits {
-    /// Members without a machine.
+    /// Members without a server.
     pub lost: Vec<NodeId>,
-    /// Machines of nodes that are no members.
+    /// (ID, name) pairs of servers whose nodes are not members.
     pub machines: Vec<(u64, String)>,
-    /// Entries of nodes that are no members.
+    /// Nodes that have a registry entry but are not members.
     pub entries: Vec<NodeId>,
 }
 
 impl Misfits {
-    /// Looks for them. `before` are the machines that were seen before the registry was read, `after` those after it:
-    /// a machine is made after its node was recorded, so that one which others are just making is no misfit.
+    /// Detects drift. `before` and `after` are the servers listed before and after the registry was read. A node is
+    /// always recorded before its server is created, so a server that another command is creating is not reported.
     pub fn find(
         registry: &Registry,
         plan: &Plan,
@@ -57,7 +57,8 @@ impl Misfits {
 }
 
 impl Site {
-    /// Brings record, machines and entries of a forest together again; the members that have no machine.
+    /// Reconciles a forest's servers, accounts and registry entries with its member list. Returns the members that have
+    /// no server.
     pub(super) async fn bring_together(
         &self,
         forest: &ForestId,
@@ -73,7 +74,7 @@ impl Site {
         let mut misfits = Misfits::find(&registry, &plan, &before, &after, &Worker::current());
         let living = self.living(forest, &misfits.machines, &after, ui).await;
         misfits.machines.retain(|(_, name)| !living.contains(name));
-        // Without its entry it would stop.
+        // Keep the entries of responding nodes, because a node stops without its entry.
         misfits.entries.retain(|node| !living.iter().any(|name| name == node.as_str()));
         if !misfits.machines.is_empty() {
             let names: Vec<&str> = misfits.machines.iter().map(|(_, name)| name.as_str()).collect();
@@ -91,8 +92,8 @@ impl Site {
         Ok(misfits.lost)
     }
 
-    /// Ends the accounts of nodes that are no members. An account is made after its node was recorded: what is listed first, and
-    /// has no member in a registry that is read then, is nobody's.
+    /// Deletes the accounts of nodes that are not members. A node is always recorded before its account is created, so
+    /// an account is orphaned if a registry read after the listing has no such member.
     async fn end_strangers_accounts(
         &self,
         plan: &Plan,
@@ -112,8 +113,9 @@ impl Site {
         Ok(accounts.end(over.map(|account| account.id).collect()).await?)
     }
 
-    /// Machines of no member whose agents answer, whatever they say. Every node can write who is a member, and who has
-    /// left, and then stops; with such a machine its data would be gone.
+    /// Returns the names of the non-member servers whose agents respond, healthy or not. These servers are kept. Any
+    /// node can forge the member list and tombstones, which makes the affected node stop, and deleting its server would
+    /// destroy its data.
     async fn living(
         &self,
         forest: &ForestId,
@@ -160,7 +162,7 @@ mod tests {
         "grove".parse().unwrap()
     }
 
-    /// A process that is gone, as far as `here` can tell.
+    /// Returns a worker whose process does not exist on this host.
     fn gone() -> Worker {
         Worker { owner: Owner { pid: 0x3fff_fff0, ..Owner::current("morpheus") }, now: NOW }
     }
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_a_machine_is_lost_unless_somebody_makes_it() {
+    fn member_without_a_server_is_lost_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
         let (registry, plan) = planted(&here());
         assert_eq!(find(&registry, &one, &one), Misfits::default(), "it is being made");
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_and_entries_of_no_member_are_strays_and_those_of_other_plantings_are_not() {
+    fn non_member_servers_and_entries_are_drift_but_other_instances_are_ignored() {
         let (registry, _) = planted(&here());
         let mut text: serde_json::Value = serde_json::from_str(&registry.render()).unwrap();
         text["nodes"]["grove"] =

@@ -1,4 +1,4 @@
-//! What there is of a forest, as the API lists it.
+//! Inventory of a forest's cloud resources, as listed by the API.
 
 use futures::try_join;
 
@@ -6,18 +6,18 @@ use super::api::wire::{Firewall, Labels, PlacementGroup, Server, SshKey};
 use super::api::{ApiError, Hetzner};
 use super::labels::Mark;
 
-/// Everything with the forest's label, and all keys of the project.
+/// All resources with the forest's label, and all SSH keys of the project.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Seen {
     pub servers: Vec<Server>,
     pub firewalls: Vec<Firewall>,
     pub groups: Vec<PlacementGroup>,
-    /// The keys of the project, whoever's.
+    /// All SSH keys in the project, including those that morpheus did not upload.
     pub keys: Vec<SshKey>,
 }
 
 impl Seen {
-    /// Looks.
+    /// Fetches the inventory from the API.
     pub async fn look(api: &Hetzner, mark: &Mark) -> Result<Self, ApiError> {
         let selector = mark.forest_selector();
         let (servers, firewalls, groups, keys) = try_join!(
@@ -29,7 +29,7 @@ impl Seen {
         Ok(Self { servers, firewalls, groups, keys })
     }
 
-    /// What belongs to this planting; the keys stay.
+    /// Returns only the resources of this forest instance. All SSH keys are kept.
     pub fn of(&self, mark: &Mark) -> Self {
         let mut ours = self.clone();
         ours.servers.retain(|server| mark.is_on(&server.labels));
@@ -38,12 +38,12 @@ impl Seen {
         ours
     }
 
-    /// The names of what bears the forest's label and is of another planting.
+    /// Returns the names of the resources that belong to another instance of the forest.
     pub fn strangers(&self, mark: &Mark) -> Vec<String> {
         self.all().filter(|(labels, _)| !mark.is_on(labels)).map(|(_, name)| name.clone()).collect()
     }
 
-    /// The names of everything of the forest.
+    /// Returns the names of all servers, firewalls and placement groups.
     pub fn names(&self) -> Vec<String> {
         self.all().map(|(_, name)| name.clone()).collect()
     }

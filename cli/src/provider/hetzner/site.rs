@@ -1,4 +1,4 @@
-//! Everything that commands work with on forests in the cloud: the provider, the share's two doors, the registry.
+//! The context for commands on cloud forests: the API client, SMB and WebDAV access to the share, and the registry.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,37 +25,37 @@ use crate::store::{Store, failed, rehearse};
 use crate::webdav::shelf::PARTIAL;
 use crate::webdav::{Client, Place, Shelf, WebDav, dirs};
 
-/// So many connections at the same moment are what a StorageBox is known to take.
+/// Number of concurrent connections that a Storage Box is known to accept.
 pub const CONNECTIONS: usize = 10;
 
-/// What is configured, and opened.
+/// The Hetzner provider: its configuration and clients.
 pub struct Site {
     pub machine: Machine,
     pub engine: Engine,
-    /// The share as nodes mount it.
+    /// The SMB share that nodes mount.
     pub share: Share,
-    /// The registry there.
+    /// The registry's WebDAV location.
     pub place: Place,
-    /// Programs on the share.
+    /// The artifact store for binaries on the share.
     pub shelf: Shelf,
     pub store: Store,
-    /// How nodes are asked.
+    /// HTTP client for querying nodes.
     pub http: Http,
-    /// Which programs this laptop handed out.
+    /// Local records of the binaries that this CLI host has deployed.
     pub records: Records,
     pub(super) env: Environment,
     door: WebDav,
-    /// The provider, or why it cannot be asked.
+    /// The API client, or the error from creating it.
     api: Result<Hetzner, Failure>,
-    /// The configuration.
+    /// Path of the configuration file.
     path: PathBuf,
 }
 
 impl Site {
-    /// Opens all that is configured; nobody is asked anything yet.
+    /// Loads the configuration and creates the clients, without making any request.
     ///
     /// # Errors
-    /// [`Failure`] naming what is not configured, and how it is.
+    /// Returns a [`Failure`] that names the missing or invalid setting and how to set it.
     pub fn open(named: Option<&Path>, env: &Environment) -> Result<Self, Failure> {
         let path = find(named, env).file()?;
         let config = Config::load(&path, env)?;
@@ -85,27 +85,27 @@ impl Site {
         })
     }
 
-    /// The provider.
+    /// Returns the Cloud API client.
     pub fn api(&self) -> Result<&Hetzner, Failure> {
         self.api.as_ref().map_err(Clone::clone)
     }
 
-    /// The Storage Boxes of the project.
+    /// Returns a client for the project's Storage Boxes.
     pub fn boxes(&self) -> Result<Storage, Failure> {
         boxes(&self.path, &self.env)
     }
 
-    /// The accounts of nodes. `None`: they open the share by the account that is configured.
+    /// Returns the manager of per-node accounts, or `None` if the nodes must use the configured account.
     pub async fn accounts(&self) -> Result<Option<Accounts>, Failure> {
         let boxes = self.boxes()?;
         match Accounts::find(boxes, &self.share.username, &self.place.folders()).await {
-            // A token for machines alone.
+            // The token is not allowed to access Storage Boxes.
             Err(err) if err.is(&Code::Forbidden) => Ok(None),
             found => Ok(found?),
         }
     }
 
-    /// Is the share's directory there?
+    /// Returns whether the share's directory exists.
     pub fn has_directory(&self) -> Result<bool, Failure> {
         match self.door.list("") {
             Ok(_) => Ok(true),
@@ -114,16 +114,17 @@ impl Site {
         }
     }
 
-    /// Does in the share's directory all that an update of the registry does. Does the server heed If-Match?
+    /// Runs the steps of a registry update in the share's directory as a test. Returns whether the server honours
+    /// `If-Match`.
     pub fn try_writing(&self) -> Result<bool, Failure> {
         rehearse(&self.door)?;
         Ok(self.door.heeds_conditions())
     }
 
-    /// Makes the share's directory, and those of programs and secrets in it.
+    /// Creates the share's directory and its subdirectories for binaries and secrets.
     pub fn make_directories(&self) -> Result<(), Failure> {
         dirs::make(&self.door).map_err(|err| failed(&err))?;
-        // Nothing is put onto a server that would lose it.
+        // Check conformance first, so that nothing is stored on a server that could lose updates.
         self.door.prove().map_err(|err| failed(&err))?;
         for dir in [BIN, secrets::DIR] {
             match self.door.mkdir(dir) {
@@ -134,7 +135,7 @@ impl Site {
         Ok(())
     }
 
-    /// The registry; of a share whose directory is not there yet, an empty one.
+    /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
     pub fn registry(&self) -> Result<Registry, Failure> {
         match self.has_directory()? {
             true => self.store.read(),
@@ -142,7 +143,7 @@ impl Site {
         }
     }
 
-    /// No upload takes as long.
+    /// Returns whether the file is more than 24 hours old, which is longer than any upload takes.
     fn is_old(&self, path: &str) -> bool {
         let modified = self.door.modified(path);
         modified.is_ok_and(|time| Timestamp::now().duration_since(time) > SignedDuration::from_hours(24))
@@ -169,7 +170,8 @@ impl Ledger for Site {
         self.store.forget_secrets(forest)
     }
 
-    /// With the last forest their directories go too. What stays is no failure.
+    /// Deletes unused binaries and abandoned uploads. After the last forest, also deletes their directories. Failures
+    /// are not fatal.
     fn sweep(&self, registry: &Registry, _: &ForestId, files: &[Shelved]) {
         for file in shelf::unused(registry, files) {
             self.remove(&format!("{BIN}/{}", file.file));
@@ -183,7 +185,7 @@ impl Ledger for Site {
             }
         }
         if last {
-            // Only empty ones go.
+            // This removes only empty directories.
             for dir in [BIN, secrets::DIR] {
                 let _ = self.door.rmdir(dir);
             }
@@ -191,12 +193,12 @@ impl Ledger for Site {
     }
 }
 
-/// The provider's Storage Boxes, by the same token.
+/// Creates a Storage Box API client, with the same token as the Cloud API client.
 pub fn boxes(path: &Path, env: &Environment) -> Result<Storage, Failure> {
     Storage::new(Access::storage(env, token(path, env)?)?, access::timing(env)?)
 }
 
-/// The provider, by the token of the environment or of the configuration at `path`; it needs none.
+/// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.
 pub fn provider(path: Option<&Path>, env: &Environment) -> Result<Hetzner, Failure> {
     let configured = path.map(|path| token(path, env)).transpose()?.flatten();
     Hetzner::new(Access::find(env, configured)?, access::timing(env)?)

@@ -1,6 +1,6 @@
-//! ssh to nodes: which key, which host keys are known, and what is run. The addresses of deleted servers are given to
-//! others, so each planting has host keys of its own. Who sits at the other end may have stolen the node: nothing of
-//! this laptop is lent to it, neither its ssh agent nor its screen nor its environment.
+//! Builds SSH commands for cloud nodes. Hetzner reuses the addresses of deleted servers, so each forest instance has
+//! its own `known_hosts` file. A node may be compromised, so neither the SSH agent, nor X11, nor morpheus's environment
+//! variables are forwarded to it.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,25 +17,25 @@ use crate::files;
 use crate::forest::hosts::Host;
 use crate::shell;
 
-/// The agent on a node.
+/// Path of the agent binary on a node.
 pub const AGENT: &str = "/usr/local/bin/forest-agent";
 
-/// Who logs in: Hetzner's images have no other.
+/// Login user. Hetzner's images have no other.
 const USER: &str = "root";
 
-/// What the user's own configuration of ssh cannot undo: of two values ssh takes the first, and the command line's
-/// comes first.
+/// Options that the user's SSH configuration cannot override, because ssh uses the first value it finds and reads the
+/// command line first.
 const OPTIONS: [&str; 12] = [
     "BatchMode=yes",
     "ConnectTimeout=10",
     "ServerAliveInterval=15",
     "StrictHostKeyChecking=accept-new",
-    // A connection that the user's own configuration shares may lead to whoever had the address before.
+    // A multiplexed connection could still lead to the previous owner of the address.
     "ControlMaster=no",
     "ControlPath=none",
-    // Else the key of one address could not be forgotten.
+    // Hashed entries could not be removed by address.
     "HashKnownHosts=no",
-    // A node that was stolen could log in elsewhere as this laptop, or read what is typed here.
+    // A compromised node could otherwise log in elsewhere as the operator, or capture keystrokes.
     "ForwardAgent=no",
     "ForwardX11=no",
     "GSSAPIDelegateCredentials=no",
@@ -43,21 +43,21 @@ const OPTIONS: [&str; 12] = [
     "Tunnel=no",
 ];
 
-/// How nodes of a forest are logged in to.
+/// SSH settings for the nodes of a forest.
 #[derive(Debug, Clone)]
 pub struct Ssh {
     program: PathBuf,
     key: Option<PathBuf>,
     known_hosts: PathBuf,
-    /// Variables that ssh is not given: the user's configuration may send any along.
+    /// Variables removed from ssh's environment, because the user's configuration could forward them.
     hidden: Vec<String>,
 }
 
 impl Ssh {
-    /// For the nodes of a planting.
+    /// Creates the settings for the nodes of one forest instance.
     ///
     /// # Errors
-    /// [`Failure`] where there is no ssh, or no place for host keys.
+    /// Returns a [`Failure`] if ssh is not installed or the directory for host keys cannot be created.
     pub fn new(machine: &Machine, mark: &Mark, env: &Environment) -> Result<Self, Failure> {
         let (program, dir) = (program(env)?, known_hosts_dir(env)?);
         files::make_dir(&dir)?;
@@ -65,7 +65,7 @@ impl Ssh {
         Ok(Self { program, key: private_key(machine), known_hosts, hidden: env.own_names() })
     }
 
-    /// ssh, logging in to `host` and running `words` there; `more` options go before.
+    /// Returns an ssh command that runs `words` on `host`. `more` holds additional ssh options.
     pub fn command(&self, host: Host, more: &[&str], words: &[&str]) -> Command {
         tracing::debug!("ssh {}: {}", host.ip(), words.join(" "));
         let mut command = Command::new(&self.program);
@@ -76,10 +76,11 @@ impl Ssh {
         command
     }
 
-    /// The arguments of ssh that log in to `host` and run `words`; `more` options go before.
+    /// Returns the ssh arguments that run `words` on `host`. `more` holds additional ssh options.
     pub fn arguments(&self, host: Host, more: &[&str], words: &[&str]) -> Vec<String> {
         let known_hosts = format!("UserKnownHostsFile={}", quoted(&self.known_hosts));
-        // Whoever runs a command there wants no port of the user's configuration; a tunnel has no words.
+        // A remote command must not open the user's configured port forwards. A tunnel has no remote command and needs
+        // forwarding.
         let forwards = (!words.is_empty()).then_some("ClearAllForwardings=yes");
         let options = OPTIONS.iter().copied().chain([known_hosts.as_str()]).chain(forwards);
         let mut all: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();
@@ -94,20 +95,20 @@ impl Ssh {
 }
 
 impl Ssh {
-    /// Forgets the host key of a machine that is gone: its address may come to the next one.
+    /// Removes the host key of a deleted server, because a new server may get its address.
     pub fn forget(&self, ip: IpAddr) {
         let Ok(text) = std::fs::read_to_string(&self.known_hosts) else { return };
         let is_its = |line: &&str| line.split([' ', ',']).next() == Some(&ip.to_string());
         let rest: String =
             text.lines().filter(|line| !is_its(line)).map(|line| format!("{line}\n")).collect();
         if rest != text {
-            // What stays costs no more than a message of ssh, which names the file.
+            // A stale key only causes an ssh error that names the file.
             let _ = std::fs::write(&self.known_hosts, rest);
         }
     }
 }
 
-/// A path as one word of an option of ssh that takes several, and in which `%` begins a token.
+/// Quotes a path for an ssh option that takes several paths and expands `%` tokens.
 fn quoted(path: &Path) -> String {
     let text = path.display().to_string().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
     format!("\"{text}\"")
@@ -115,7 +116,7 @@ fn quoted(path: &Path) -> String {
 
 pub fn forget(mark: &Mark, env: &Environment) {
     if let Ok(dir) = known_hosts_dir(env) {
-        // There may never have been any.
+        // The file may not exist.
         let _ = std::fs::remove_file(dir.join(known_hosts(mark)));
     }
 }
@@ -131,23 +132,23 @@ fn known_hosts(mark: &Mark) -> String {
     format!("{}-{}", mark.forest, mark.planting)
 }
 
-/// The other half of the configured public key, if it lies beside it.
+/// Returns the path of the private key, if it is next to the configured public key.
 pub fn private_key(machine: &Machine) -> Option<PathBuf> {
     let public = machine.key_path.as_ref()?;
     let private = public.with_extension("");
     (private != *public && private.exists()).then_some(private)
 }
 
-/// A program of this name in PATH.
+/// Finds a binary in `PATH`.
 pub fn in_path(name: &str, env: &Environment) -> Option<PathBuf> {
     let dirs = std::env::split_paths(env.get("PATH").unwrap_or_default());
     dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|path: &PathBuf| Path::is_file(path))
 }
 
-/// ssh itself.
+/// Returns the path of the `ssh` binary.
 ///
 /// # Errors
-/// [`Failure`] where it is not installed.
+/// Returns a [`Failure`] if it is not in `PATH`.
 pub fn program(env: &Environment) -> Result<PathBuf, Failure> {
     in_path("ssh", env).ok_or_else(|| {
         let message = "ssh is not in PATH: install it (Debian, Ubuntu: sudo apt-get install openssh-client)";
@@ -159,7 +160,7 @@ pub fn program(env: &Environment) -> Result<PathBuf, Failure> {
 mod tests {
     use super::*;
 
-    /// A home with an ssh, and where a machine is.
+    /// Returns a home directory that contains a fake `ssh`, and a host address.
     fn home() -> (tempfile::TempDir, Host) {
         let home = tempfile::tempdir().unwrap();
         std::fs::write(home.path().join("ssh"), "").unwrap();
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_blanks_is_one_file_of_host_keys() {
+    fn known_hosts_path_with_special_characters_is_quoted() {
         let (home, host) = home();
         let home = home.path().to_str().unwrap();
         let state = format!(r#"{home}/my "own" 100%d\state"#);
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn host_keys_are_a_plantings_own_and_nothing_is_asked() {
+    fn ssh_runs_in_batch_mode_with_removable_host_keys_per_forest_instance() {
         let (home, host) = home();
         let path = home.path().to_str().unwrap();
         let env = Environment::from([("HOME", path), ("PATH", path)]);
@@ -204,9 +205,9 @@ mod tests {
         assert_eq!(home.path().join(".local/state/morpheus/known_hosts").read_dir().unwrap().count(), 0);
     }
 
-    /// What a real ssh makes of a configuration that lends everything to everybody.
+    /// Runs the real ssh against a configuration that enables all forwarding for every host.
     #[tokio::test]
-    async fn the_users_configuration_lends_nothing_to_a_node() {
+    async fn user_config_cannot_enable_forwarding_to_a_node() {
         let (home, host) = home();
         let path = format!("{}:/usr/bin:/bin", home.path().display());
         std::fs::remove_file(home.path().join("ssh")).unwrap();

@@ -1,4 +1,5 @@
-//! The Storage Box of the forests: found, or ordered once. What a person made is never changed unasked.
+//! Finds the Storage Box for the forests, or orders one if there is none. A box that the operator created is never
+//! changed without consent.
 
 use std::time::Duration;
 
@@ -14,35 +15,36 @@ use super::offers::is_over;
 use crate::failure::Failure;
 use crate::ui::Ui;
 
-/// What it is called in the project.
+/// Name of the box that morpheus orders.
 const NAME: &str = "morpheus";
-/// Longer than any action on a box is known to take.
+/// Timeout for an action on a box, longer than any observed duration.
 const ACTING: Duration = Duration::from_secs(900);
 
-/// What is wished for.
+/// The desired Storage Box.
 pub struct Wish<'a> {
-    /// One that a person has made, by its name or user.
+    /// Name or user name of an existing box to use.
     pub named: Option<&'a str>,
-    /// Where a new one is to be.
+    /// Location for a new box.
     pub location: &'a str,
 }
 
-/// What is next.
+/// The next step towards a usable box.
 #[derive(Debug, Clone, PartialEq)]
 enum Next {
-    /// Order the cheapest kind.
+    /// Order the cheapest type.
     Order { kind: String, price: String },
-    /// It is being made still, or its host is not told yet.
+    /// Wait, because the box is still being created or has no host name yet.
     Wait(u64),
-    /// Open its doors: it is a person's, who is asked first, or morpheus's own.
+    /// Enable the required access settings. `asks` holds the confirmation prompt for a box that morpheus did not
+    /// create.
     Open { id: u64, asks: Option<String> },
-    /// Protect it against being deleted.
+    /// Enable deletion protection.
     Protect(u64),
-    /// It is ready.
+    /// The box is ready.
     Use(Box<StorageBox>),
 }
 
-/// Decides, by what the API lists. Pure.
+/// Chooses the next step from the API's listings. The function is pure.
 fn next(
     wish: &Wish<'_>,
     boxes: &[StorageBox],
@@ -97,11 +99,11 @@ fn unknown(name: &str, boxes: &[StorageBox]) -> Failure {
     Failure::new(Reason::Usage, format!("no Storage Box {}; known: {known}", name.escape_default()))
 }
 
-/// The box, ready. `keep` is called before one is ordered. Nobody needs the password of its main account: who has the token
-/// can set another in the provider's console.
+/// Returns a usable box, ordering or configuring it as needed. `keep` is called before an order. The main account's
+/// password is discarded, because the token's owner can reset it in the Hetzner console.
 ///
 /// # Errors
-/// [`Failure`] where the API refuses, or a person does not want it.
+/// Returns a [`Failure`] if a request fails or the operator declines.
 pub async fn ready(
     api: &Storage,
     currency: &str,
@@ -142,8 +144,8 @@ pub async fn ready(
     }
 }
 
-/// Which doors are shut of the box that `username` opens, or of that account; with `opens` they are opened, and none is any
-/// more. `None`: the project has no such box.
+/// Returns the required access settings that are disabled on the account `username` or on its box. With `opens`,
+/// enables them and returns an empty list. Returns `None` if the project has no such box.
 pub async fn shut_doors(
     api: &Storage,
     username: &str,
@@ -178,7 +180,8 @@ async fn ended(api: &Storage, action: Action) -> Result<(), Failure> {
     ended.values().find_map(Action::failure).map_or(Ok(()), |failure| Err(failure.into()))
 }
 
-/// One that the provider takes: of small and capital letters, digits and others at least one each.
+/// Generates a password that meets Hetzner's policy: at least one lowercase letter, uppercase letter, digit and special
+/// character.
 pub fn new_password() -> Secret {
     loop {
         let password = Secret::generate();
@@ -188,7 +191,7 @@ pub fn new_password() -> Secret {
     }
 }
 
-/// Can it be one of those?
+/// Returns whether the password has the length and the character classes of a generated one.
 pub fn is_random(password: &Secret) -> bool {
     let bytes = password.expose().as_bytes();
     let kinds: [fn(&u8) -> bool; 4] =
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cheapest_is_ordered_once_and_a_persons_own_is_left_alone() {
+    fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
         let persons = found(&json!({}));
         let Next::Order { kind, price } = decide(&wish(None), &[persons]).unwrap() else { panic!() };
         assert_eq!((kind.as_str(), price.contains("3.20 EUR a month")), ("bx11", true), "{price}");
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_named_is_opened_only_once_its_owner_says_so() {
+    fn named_box_needs_confirmation_before_its_access_settings_change() {
         let shut = found(&json!({"access_settings": {"samba_enabled": true}}));
         let Next::Open { asks: Some(question), .. } = decide(&wish(Some("files")), &[shut]).unwrap() else {
             panic!()
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_has_all_that_the_provider_asks_for() {
+    fn generated_password_meets_the_hetzner_policy() {
         for _ in 0..100 {
             let password = new_password();
             let text = password.expose();

@@ -1,5 +1,5 @@
-//! Programs, and what engines are given, on their way to the share: nodes are told of nothing there but what this laptop
-//! put or named itself.
+//! Uploads binaries and the engines' launch options to the share. Nodes are directed only to files that this CLI host
+//! uploaded or specified itself.
 
 use std::path::Path;
 
@@ -23,12 +23,12 @@ use crate::forest::shelf::{Programs, Shelved};
 use crate::plain;
 use crate::ui::progress::Progress;
 
-/// Programs that nodes are to go over to.
+/// The binaries of an upgrade.
 pub(crate) struct Newer {
-    /// What nodes are to run, with the files that are newer.
+    /// All binaries that the nodes will run, including the new files.
     pub(super) supplies: Supplies,
-    /// What of that they are told to go over to: only what somebody at this laptop named, now or in the upgrade that goes
-    /// on. What the registry alone says is no order of anybody's.
+    /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
+    /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
     pub(super) orders: Vec<(Part, Shelved)>,
 }
 
@@ -41,7 +41,7 @@ impl Newer {
 }
 
 impl Site {
-    /// These files in the place of what nodes run, looked into.
+    /// Validates the given files as replacements for the nodes' current binaries.
     pub(super) fn newer_programs(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
         let before = plan.programs.as_ref().ok_or_else(|| {
             let message = format!("what the nodes of {} run is not recorded", plan.id);
@@ -58,8 +58,8 @@ impl Site {
         Ok(Newer { supplies, orders })
     }
 
-    /// Puts what engines are given onto the share: values into the forest's secrets, files beside the programs. What new
-    /// nodes are told of it: never what the registry alone says.
+    /// Uploads the launch options: variables into the forest's secrets, and files next to the binaries. Returns the
+    /// options for new nodes, which never rely on the registry alone.
     pub(super) async fn give(&self, plan: &Plan, brought: &Brought) -> Result<Gifts, Failure> {
         let (forest, mark) = (&plan.id, plan.mark());
         if brought.gifts.is_none() {
@@ -86,11 +86,11 @@ impl Site {
         Ok(brought.gifts.clone())
     }
 
-    /// Records what new nodes are given: here, and in the registry where that says otherwise.
+    /// Records the binaries for new nodes locally, and in the registry if it names different ones.
     pub(super) fn hand_out(&self, plan: &mut Plan, prepared: &Prepared) -> Result<(), Failure> {
         let (forest, programs) = (plan.id.clone(), &prepared.programs);
         if plan.programs.as_ref() != Some(programs) {
-            // Another laptop may have recorded other programs since.
+            // Another CLI host may have recorded different binaries since the preflight checks.
             if plan.programs.is_some() && plan.programs != prepared.said {
                 let message = format!(
                     "the registry says since a moment that {forest} runs other programs: run it again"
@@ -104,7 +104,7 @@ impl Site {
         self.records.note(&plan.mark(), programs.parts())
     }
 
-    /// Puts those programs onto the share that are not there, whole.
+    /// Atomically uploads each binary that is not on the share yet.
     pub(super) async fn upload(
         &self,
         programs: impl IntoIterator<Item = &Shelved>,
@@ -130,8 +130,8 @@ impl Site {
     }
 }
 
-/// What was named; and where an upgrade was cut short, what this laptop gave to some nodes then. Each runs on with all else
-/// that it has.
+/// Returns the binaries to upgrade: those specified now and, for an interrupted upgrade, those that this CLI host has
+/// already deployed. Each node keeps its other binaries.
 fn orders(files: Files<'_>, plan: &Plan, programs: &Programs, given: &Given) -> Vec<(Part, Shelved)> {
     let is_named = |file: Option<&Path>, part, program: &Shelved| {
         file.is_some() || plan.upgrading.is_some() && given.has(part, program)

@@ -1,4 +1,4 @@
-//! What a new machine is told: the user-data of a node, from the forest's programs and the share.
+//! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
 use forest_cloud_init::{Engine, Fetch, Share, UserData};
 use forest_core::id::{ForestId, NodeId};
@@ -15,29 +15,29 @@ use crate::forest::gifts::Gifts;
 use crate::forest::shelf::{Programs, Shelved};
 use crate::webdav::Place;
 
-/// Stands where a secret would.
+/// Placeholder displayed instead of a secret.
 pub const MASK: &str = "********";
-/// Where nodes have the share.
+/// Mount point of the share on nodes.
 const MOUNTPOINT: &str = "/mnt/forest";
 
-/// What the user-data of all nodes of a forest is made from.
+/// Inputs to the user data that all nodes of a forest have in common.
 pub struct Telling<'a> {
-    /// The forest.
+    /// ID of the forest.
     pub forest: &'a ForestId,
-    /// What its nodes run.
+    /// Binaries that the nodes run.
     pub programs: &'a Programs,
-    /// What their engines are given.
+    /// Launch options of the engines.
     pub gifts: &'a Gifts,
-    /// Who may ask its engines how they are.
+    /// Access policy for the engines' monitoring port.
     pub monitoring: Monitoring,
 }
 
 impl Telling<'_> {
-    /// The user-data of a node which opens `share`, and fetches the agent beside the registry at `place`. It bears the
-    /// share's password.
+    /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
+    /// `place`. The result contains the share's password.
     ///
     /// # Errors
-    /// [`Failure`] where a value could not be used by the machine.
+    /// Returns a [`Failure`] if a value is not valid in user data.
     pub fn user_data(&self, node: &NodeId, share: &Configured, place: &Place) -> Result<Secret, Failure> {
         let programs = self.programs;
         let agent = download(place.url(&format!("{BIN}/{}", programs.agent.file)), &programs.agent)?;
@@ -61,10 +61,10 @@ impl Telling<'_> {
     }
 }
 
-/// A program as nodes find it on the share.
+/// Returns a binary's location and digest on a node's mounted share.
 ///
 /// # Errors
-/// [`Failure`] where its record is damaged.
+/// Returns a [`Failure`] if the binary's record is corrupt.
 pub fn mounted(program: &Shelved) -> Result<Download, Failure> {
     program.lying_in(&shelf())
 }

@@ -1,6 +1,7 @@
-//! The forest's own copies of the programs that its nodes run: it outlives the clone, the build or the download that they
-//! come from, and none of them changes under a running node. A copy is never written to again, so that forests which run
-//! the same file share one; on a file system that can, it shares its blocks with the original as well.
+//! Keeps per-forest copies of the binaries that local nodes run. A forest therefore outlives the checkout, build or
+//! download that the binaries came from, and no binary changes under a running node. Copies are immutable, so forests
+//! that run the same file share one through hard links. If the file system supports it, a copy also shares its blocks
+//! with the original.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -21,7 +22,8 @@ use crate::files;
 use crate::forest::{agent, engines, fetch};
 use crate::ui::progress::Progress;
 
-/// Where the forest keeps the file at `source`: by what tells one build from the next.
+/// Returns the path of the forest's copy of `source`. The path is derived from the file's device, inode, size and
+/// modification time, so each build gets its own.
 fn place(layout: &Layout, forest: &ForestId, source: &Path) -> Result<PathBuf, Failure> {
     let shelf = layout.programs(forest);
     if source.starts_with(&shelf) {
@@ -33,7 +35,7 @@ fn place(layout: &Layout, forest: &ForestId, source: &Path) -> Result<PathBuf, F
     Ok(shelf.join(Sha256::of(told).prefix(6)).join(source.file_name().unwrap_or_default()))
 }
 
-/// Changes the paths of those of `programs` that are files of this machine, and not fetched by each node.
+/// Maps the paths of the binaries that are local files. An engine that each node downloads is left unchanged.
 fn each(
     programs: &Programs,
     mut change: impl FnMut(&Path) -> Result<PathBuf, Failure>,
@@ -45,7 +47,7 @@ fn each(
     Ok(Programs { agent: change(&programs.agent)?, binary, ..programs.clone() })
 }
 
-/// The same programs as the forest is to have them; nothing is copied yet.
+/// Returns `programs` with the paths that the copies will have, without copying anything.
 pub fn planned(layout: &Layout, forest: &ForestId, programs: &Programs) -> Result<Programs, Failure> {
     each(programs, |source| place(layout, forest, source))
 }
@@ -72,7 +74,7 @@ fn copy(layout: &Layout, source: &Path, place: &Path) -> io::Result<()> {
         return Ok(());
     }
     let mut copy = NamedTempFile::with_prefix_in(".new.", dir)?;
-    // By the kernel, which shares the blocks where it can.
+    // `io::copy` lets the kernel copy, which shares blocks where possible.
     io::copy(&mut File::open(source)?, copy.as_file_mut())?;
     copy.as_file().set_permissions(Permissions::from_mode(0o700))?;
     copy.as_file().sync_all()?;
@@ -80,7 +82,7 @@ fn copy(layout: &Layout, source: &Path, place: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Another forest's copy of the same file.
+/// Finds another forest's copy of the same file.
 fn same_of_another(layout: &Layout, place: &Path) -> Option<PathBuf> {
     let name = place.file_name()?;
     let digest = place.parent()?.file_name()?;
@@ -89,7 +91,7 @@ fn same_of_another(layout: &Layout, place: &Path) -> Option<PathBuf> {
     ids.map(|id| layout.programs(&id).join(digest).join(name)).find(|path| path.is_file())
 }
 
-/// Removes the copies that the forest runs no more. What stays is no failure.
+/// Removes the copies that the forest no longer runs. Failures are only logged.
 pub fn sweep(layout: &Layout, forest: &ForestId, programs: &Programs) {
     let shelf = layout.programs(forest);
     let runs = |dir: &Path| {
@@ -108,10 +110,11 @@ pub fn sweep(layout: &Layout, forest: &ForestId, programs: &Programs) {
     }
 }
 
-/// The programs of a forest, each that is lost replaced by the one that the command line names. `None`: none was lost.
+/// Returns the forest's binaries with each missing one replaced by the file given on the command line. Returns `None`
+/// if none is missing.
 ///
 /// # Errors
-/// [`Failure`] naming what is lost and the option for it, or what cannot take its place.
+/// Returns a [`Failure`] that names a missing binary and the option that replaces it, or an unsuitable replacement.
 pub async fn mended(
     forest: &ForestId,
     programs: &Programs,
@@ -146,10 +149,11 @@ pub async fn mended(
     Ok(Some(next))
 }
 
-/// Is what is to be the agent one, and the engine? Else that would show only when no node comes up.
+/// Verifies that the files really are an agent and a supported engine. Otherwise a mistake would surface only when the
+/// nodes fail to start.
 ///
 /// # Errors
-/// [`Failure`] naming the file.
+/// Returns a [`Failure`] that names the unsuitable file.
 pub async fn are_themselves(programs: &Programs) -> Result<(), Failure> {
     if !agent::is_agent(&programs.agent).await {
         let message =
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_build_is_copied_once_and_no_later_one_changes_it() {
+    fn build_is_copied_once_and_a_rebuild_does_not_change_the_copy() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path().join("local"));
         let [grove, elm]: [ForestId; 2] = ["grove", "elm"].map(|name| name.parse().unwrap());
@@ -211,7 +215,7 @@ mod tests {
         assert_eq!(inode(&first.agent), inode(&shared.agent));
         assert_ne!(inode(&first.agent), inode(&build));
 
-        // As `cp` does it: the same file has another content.
+        // Overwrite the file in place, as `cp` does.
         std::fs::write(&build, "second build").unwrap();
         let second = make(&layout, &grove, &programs(&build)).unwrap();
         let text = |programs: &Programs| std::fs::read_to_string(&programs.agent).unwrap();
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_lost_is_named_with_its_option_and_what_is_there_stays() {
+    async fn only_missing_binaries_are_replaced_and_replacements_are_verified() {
         let grove = "grove".parse().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let agent = dir.path().join("agent");

@@ -1,4 +1,4 @@
-//! The end of a node: its processes, then its directory.
+//! Removes a local node: stops its processes, then deletes its directory.
 
 use std::time::Duration;
 
@@ -11,26 +11,27 @@ use super::process::{self, Process};
 use crate::failure::Failure;
 use crate::files;
 
-/// How long an agent may take to end its children and itself.
+/// Grace period for an agent to stop its children and exit.
 const AGENT_GRACE: Duration = Duration::from_secs(45);
-/// How long a child without its agent may take.
+/// Grace period for an orphaned child or an agent command to exit.
 const CHILD_GRACE: Duration = Duration::from_secs(15);
-/// How long the kernel may take to end a killed process.
+/// Maximum wait for a process to exit after SIGKILL.
 const KILL_GRACE: Duration = Duration::from_secs(5);
 
 impl Local {
-    /// Ends everything that runs of a node, then removes its directory.
+    /// Stops all processes of a node, then removes its directory.
     pub(super) async fn end(&self, forest: &ForestId, node: &NodeId) -> Result<(), Failure> {
         let dir = self.layout.node(forest, node);
         end_all(|| process::agents(&dir), AGENT_GRACE, node).await?;
         end_all(|| process::commands(&dir), CHILD_GRACE, node).await?;
-        // What an agent that was killed has left behind; a living one has ended them itself.
+        // Stop the children that a killed agent left behind. A running agent has stopped its own.
         end_all(|| process::children(&dir), CHILD_GRACE, node).await?;
         files::remove_dir(dir.path())
     }
 }
 
-/// Asks all processes to end, and kills those that do not; again, for those that were started meanwhile.
+/// Sends SIGTERM to all matching processes, and SIGKILL after `grace`. Repeats for processes that started in the
+/// meantime.
 async fn end_all(find: impl Fn() -> Vec<Process>, grace: Duration, node: &NodeId) -> Result<(), Failure> {
     for _ in 0..3 {
         let found = find();

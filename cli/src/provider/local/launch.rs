@@ -1,4 +1,4 @@
-//! Starting an agent that outlives the terminal: in a session of its own, its output in a file.
+//! Starts an agent in its own session, with its output in a file, so that it outlives the terminal.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::OpenOptions;
@@ -15,13 +15,14 @@ use super::programs::Programs;
 use crate::failure::Failure;
 use crate::forest::gifts::Gifts;
 
-/// Variables that would tell the agent of a service manager or of other settings than its own.
+/// Variables that the agent must not inherit, because they would point it to a service manager or another
+/// configuration.
 const NOT_INHERITED: [&str; 4] = ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
 
-/// The first word of a command line that nobody types: what follows is the program to become.
+/// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH: &str = "detach";
 
-/// Makes the node's own link lead to the agent at `program`; whole at any moment.
+/// Atomically points the node's agent symlink at `program`.
 pub fn link(program: &Path, node: &NodeDir) -> Result<(), Failure> {
     let link = node.agent();
     if std::fs::read_link(&link).is_ok_and(|found| found == program) {
@@ -37,10 +38,11 @@ pub fn link(program: &Path, node: &NodeDir) -> Result<(), Failure> {
     std::fs::rename(&new, &link).map_err(failed)
 }
 
-/// Starts the agent of a node. The process is the agent's from its first moment, by way of `morpheus detach`.
+/// Starts a node's agent through `morpheus detach`, which executes it, so the returned child is the agent process
+/// itself.
 ///
 /// # Errors
-/// [`Failure`] where the log cannot be opened or nothing be started.
+/// Returns a [`Failure`] if the log cannot be opened or the process cannot be spawned.
 pub fn start(programs: &Programs, gifts: &Gifts, node: &NodeDir) -> Result<Child, Failure> {
     link(&programs.agent, node)?;
     let path = node.agent_log();
@@ -50,7 +52,7 @@ pub fn start(programs: &Programs, gifts: &Gifts, node: &NodeDir) -> Result<Child
     let failed =
         |err| Failure::new(Reason::AgentStart, format!("cannot start {}: {err}", programs.agent.display()));
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    // What is for the engines is no business of their agents.
+    // Variables intended for the engines must not leak into the agent's environment.
     for name in NOT_INHERITED.into_iter().chain(gifts.secrets.iter().map(String::as_str)) {
         command.env_remove(name);
     }
@@ -66,8 +68,8 @@ pub fn start(programs: &Programs, gifts: &Gifts, node: &NodeDir) -> Result<Child
         .map_err(failed)
 }
 
-/// Where this process was started by [`start`], it leaves the terminal's session and becomes the agent. Comes back where
-/// that fails, or where it was not (`None`).
+/// Leaves the terminal's session and executes the agent if this process was spawned by [`start`]. Returns an exit code
+/// if that fails, and `None` for any other invocation.
 pub fn detached(words: &[OsString]) -> Option<ExitCode> {
     match words {
         [_, first, program, arguments @ ..] if first == DETACH => Some(become_program(program, arguments)),
@@ -75,9 +77,9 @@ pub fn detached(words: &[OsString]) -> Option<ExitCode> {
     }
 }
 
-/// 127 as in a shell.
+/// Starts a new session and executes `program`. Returns 127 on failure, as a shell does.
 fn become_program(program: &OsStr, arguments: &[OsString]) -> ExitCode {
-    // A leader of its group cannot leave, and has none to leave from.
+    // This fails only for a process group leader, which is already outside its parent's group.
     let _ = rustix::process::setsid();
     let err = Command::new(program).args(arguments).exec();
     let _ = writeln!(std::io::stderr(), "cannot execute {}: {err}", program.to_string_lossy());

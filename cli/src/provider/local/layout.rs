@@ -1,51 +1,51 @@
-//! Where everything of the local mode lies.
+//! Directory layout of local forests.
 
 use std::path::{Path, PathBuf};
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Document as _, Registry};
 
-/// The directory of the local mode.
+/// Root directory of all local forests.
 #[derive(Debug, Clone)]
 pub struct Layout(PathBuf);
 
 impl Layout {
-    /// Below `root`.
+    /// Creates the layout under `root`.
     pub fn new(root: PathBuf) -> Self {
         Self(root)
     }
 
-    /// The directory itself; the registry lies in it.
+    /// Returns the root directory, which contains the registry.
     pub fn root(&self) -> &Path {
         &self.0
     }
 
-    /// The registry that all local forests share.
+    /// Returns the path of the registry that all local forests share.
     pub fn registry(&self) -> PathBuf {
         self.0.join("registry.json")
     }
 
-    /// The lock of updaters, of this machine.
+    /// Returns the lock file that serializes registry updates on this host.
     pub fn queue(&self) -> PathBuf {
         self.0.join(".registry.queue")
     }
 
-    /// All directories of forests.
+    /// Returns the parent of all forest directories.
     pub fn forests(&self) -> PathBuf {
         self.0.join("forests")
     }
 
-    /// The lock of the one command that works on a forest.
+    /// Returns the lock file that admits one command per forest at a time.
     pub fn lock(&self, forest: &ForestId) -> PathBuf {
         self.0.join(format!(".{forest}.lock"))
     }
 
-    /// Everything of a forest but its record.
+    /// Returns the directory that holds all of a forest's state except its registry record.
     pub fn forest(&self, forest: &ForestId) -> PathBuf {
         self.forests().join(forest.as_str())
     }
 
-    /// The registry as the agents of all nodes here keep it, as far as they have.
+    /// Returns the readable copies of the registry that the local agents have cached.
     pub fn kept_registries(&self) -> Vec<Registry> {
         let below =
             |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -54,17 +54,17 @@ impl Layout {
         files.filter_map(|file| Registry::parse(&std::fs::read(file).ok()?).ok()).collect()
     }
 
-    /// The programs that the forest's nodes run; no node has such a name.
+    /// Returns the directory of the forest's binaries. Its name is not a valid node ID.
     pub fn programs(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".programs")
     }
 
-    /// Files that the forest's engines are given; no node has such a name.
+    /// Returns the directory of the files for the forest's engines. Its name is not a valid node ID.
     pub fn gifts(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".gifts")
     }
 
-    /// Everything of a node.
+    /// Returns a node's directory.
     pub fn node(&self, forest: &ForestId, node: &NodeId) -> NodeDir {
         NodeDir(self.forest(forest).join(node.as_str()))
     }
@@ -79,42 +79,42 @@ impl NodeDir {
         &self.0
     }
 
-    /// The agent's settings.
+    /// Returns the path of the agent's configuration file.
     pub fn config(&self) -> PathBuf {
         self.0.join("agent.yaml")
     }
 
-    /// The agent's executable, as the agent is started: a link to it, so that another file can take its place.
+    /// Returns the symlink through which the agent is started. An upgrade points it to another binary.
     pub fn agent(&self) -> PathBuf {
         self.0.join("forest-agent")
     }
 
-    /// What the agent keeps over reboots.
+    /// Returns the agent's state directory, which persists across reboots.
     pub fn state(&self) -> PathBuf {
         self.0.join("state")
     }
 
-    /// What the agent keeps until the next boot.
+    /// Returns the agent's runtime directory, whose contents are valid until the next boot.
     pub fn runtime(&self) -> PathBuf {
         self.0.join("run")
     }
 
-    /// JetStream's directory.
+    /// Returns the JetStream store directory.
     pub fn data(&self) -> PathBuf {
         self.0.join("data")
     }
 
-    /// The node's identity.
+    /// Returns the path of the node's identity file.
     pub fn node_info(&self) -> PathBuf {
         self.0.join("node-info.json")
     }
 
-    /// What the agent writes.
+    /// Returns the path of the agent's log.
     pub fn agent_log(&self) -> PathBuf {
         self.0.join("agent.log")
     }
 
-    /// Where the logs of the agent's children are.
+    /// Returns the log directory of the agent's child processes.
     pub fn child_logs(&self) -> PathBuf {
         self.state().join("log")
     }

@@ -1,4 +1,4 @@
-//! One command at a time works on a forest.
+//! Per-forest lock that lets only one command work on a local forest at a time.
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -7,16 +7,16 @@ use forest_core::registry::{InstanceError, InstanceLock};
 use super::layout::Layout;
 use crate::failure::{Failure, chain};
 
-/// Takes the lock of `forest`, until it is dropped or the process ends.
+/// Acquires the lock of `forest`. It is held until it is dropped or the process exits.
 ///
 /// # Errors
-/// [`Failure`] naming the process that has it.
+/// Returns a [`Failure`] that names the process holding the lock, or the I/O error.
 pub fn acquire(layout: &Layout, forest: &ForestId) -> Result<InstanceLock, Failure> {
     let path = layout.lock(forest);
     loop {
         match InstanceLock::acquire(&path) {
             Ok(lock) if lock.stands() => return Ok(lock),
-            // Whoever had it has removed the file in between.
+            // The previous holder removed the lock file in the meantime, so retry.
             Ok(_) => {}
             Err(InstanceError::Held { pid, .. }) => {
                 let who = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
@@ -28,7 +28,7 @@ pub fn acquire(layout: &Layout, forest: &ForestId) -> Result<InstanceLock, Failu
     }
 }
 
-/// Removes the file of a lock, by whoever holds it.
+/// Removes the lock file. The caller must hold the lock.
 pub fn remove(layout: &Layout, forest: &ForestId) -> Result<(), Failure> {
     let path = layout.lock(forest);
     std::fs::remove_file(&path).map_err(|err| Failure::state("remove", &path, &err))
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_command_learns_who_is_at_work() {
+    fn second_command_fails_with_the_pid_of_the_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
         let (layout, grove) = (Layout::new(dir.path().to_owned()), "grove".parse().unwrap());
         let lock = acquire(&layout, &grove).unwrap();

@@ -1,4 +1,4 @@
-//! The logs of a forest's nodes: each agent's own and those of its children, merged by time, and followed.
+//! Reads and follows the logs of local agents and their child processes, merged by timestamp.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,19 +13,19 @@ use jiff::Timestamp;
 use super::Local;
 use crate::forest::logs::{Line, time};
 
-/// How often a log that is followed is looked at.
+/// Poll interval when following logs.
 const LOOK: Duration = Duration::from_millis(200);
-/// No more of a log is read at once, in bytes; of a longer one the end.
+/// Maximum number of bytes read from a log at once. If there are more, only the end is read.
 const MOST: u64 = 16 << 20;
 
-/// What the agent's own log is called.
+/// Source name of the agent's own log.
 const AGENT: &str = "agent";
 
-/// The logs of some nodes, and how far they were read.
+/// Reader for the logs of a set of nodes, with its position in each file.
 pub struct Logs {
     nodes: Vec<(NodeId, super::layout::NodeDir)>,
     sources: BTreeMap<PathBuf, Source>,
-    /// What the engines were given: they may write it themselves.
+    /// Redacts the secret values passed to the engines, which may log them.
     masks: Masks,
 }
 
@@ -33,9 +33,9 @@ struct Source {
     node: NodeId,
     name: String,
     offset: u64,
-    /// The end of the file, if it is no whole line yet.
+    /// Incomplete last line of the file.
     rest: String,
-    /// The time of the last line that had one: lines without belong to it.
+    /// Timestamp of the last line that had one. Lines without a timestamp inherit it.
     time: Option<Timestamp>,
 }
 
@@ -46,7 +46,7 @@ impl Local {
             (node, dir)
         };
         let masks = Masks::default();
-        // A forest without secrets has given nothing to anybody.
+        // A forest without a secrets file has no values to redact.
         if let Ok(secrets) = self.store.secrets(forest) {
             let values: Vec<_> = secrets.variables().filter_map(|name| secrets.variable(name)).collect();
             masks.hide(&values);
@@ -56,7 +56,7 @@ impl Local {
 }
 
 impl Logs {
-    /// What was written since the last look, in the order of time. A log that cannot be read is passed over.
+    /// Returns the lines written since the previous call, in time order. Unreadable logs are skipped.
     pub fn read(&mut self) -> Vec<Line> {
         self.discover();
         let mut lines = Vec::new();
@@ -70,12 +70,12 @@ impl Logs {
                 line.text = hidden;
             }
         }
-        // Stable: lines of one log stay in order.
+        // The sort is stable, so lines with the same timestamp stay in order.
         lines.sort_by_key(|line| line.time);
         lines
     }
 
-    /// Waits until it is worth looking again.
+    /// Sleeps for one poll interval.
     pub async fn pause(&self) {
         tokio::time::sleep(LOOK).await;
     }
@@ -112,14 +112,14 @@ impl Source {
     }
 }
 
-/// Is it a line of a child's log, which the agent writes into its own too?
+/// Returns whether the line is the agent's copy of a line from a child's log.
 fn is_repeated(line: &str) -> bool {
     let child = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
     let mark = line.trim_end().strip_suffix('"').and_then(|line| line.rsplit_once(" child=\""));
     mark.is_some_and(|(_, name)| child(name))
 }
 
-/// What stands behind the last place. A log that has become shorter was cut: it is read from its start.
+/// Reads from the last position. A log that has shrunk was truncated and is read from its start.
 fn read_on(path: &Path, source: &mut Source) -> io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_are_merged_followed_and_read_anew_once_cut() {
+    fn logs_are_merged_followed_redacted_and_reread_after_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let node: NodeId = "grove-node-1".parse().unwrap();
         let place = Layout::new(dir.path().to_owned()).node(&"grove".parse().unwrap(), &node);

@@ -1,5 +1,5 @@
-//! This machine: the nodes of a forest are background agents, each on a loopback address of its own, all sharing one
-//! registry in a plain directory. One command at a time works on a forest ([`lock`]).
+//! The local provider. Each node is a background agent on its own loopback address, and all nodes share one registry in
+//! an ordinary directory. Only one command works on a forest at a time ([`lock`]).
 
 pub mod copies;
 pub mod end;
@@ -36,30 +36,31 @@ use crate::store::Store;
 use layout::{Layout, NodeDir};
 use programs::Programs;
 
-/// Between two looks at an agent that is replaced.
+/// Poll interval while an agent is being replaced.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long a newer agent may take to come: the one before it waits for a minute until it says its version.
+/// Timeout for a new agent to come up. The old agent may wait up to a minute for the new binary to print its version.
 const AGENT: Duration = Duration::from_secs(90);
 
-/// What is wanted of a local forest.
+/// Desired state of a local forest.
 pub type Plan = record::Plan<Programs>;
 
-/// Everything that forests of this machine need.
+/// The local provider: its directory layout, registry and clients.
 pub struct Local {
-    /// Where things lie.
+    /// Directory layout of local forests.
     pub layout: Layout,
     pub store: Store,
     http: Http,
     env: Environment,
-    /// What is configured of the engine of new forests.
+    /// Configured engine for new forests.
     engine: Engine,
 }
 
 impl Local {
-    /// The local mode of this machine.
+    /// Opens the local provider.
     ///
     /// # Errors
-    /// [`Failure`] where this is no Linux, no home directory is known, or the state cannot be made.
+    /// Returns a [`Failure`] if the OS is not Linux, no home directory is known, or the state directory cannot be
+    /// created.
     pub fn open(env: &Environment) -> Result<Self, Failure> {
         if !cfg!(target_os = "linux") {
             let message = "local forests need Linux: its loopback has an address for every node";
@@ -70,12 +71,12 @@ impl Local {
         Ok(Self { layout, store, http: Http::new()?, env: env.clone(), engine: Engine::default() })
     }
 
-    /// The same, where new forests have this engine.
+    /// Sets the engine for new forests.
     pub fn with_engine(self, engine: Engine) -> Self {
         Self { engine, ..self }
     }
 
-    /// The nodes that have a directory.
+    /// Lists the forest's nodes that have a directory.
     pub fn directories(&self, forest: &ForestId) -> Vec<NodeId> {
         let Ok(entries) = std::fs::read_dir(self.layout.forest(forest)) else {
             return Vec::new();
@@ -84,18 +85,18 @@ impl Local {
         names.filter_map(|name| name.parse().ok()).collect()
     }
 
-    /// Does an agent of this node run?
+    /// Returns whether the node's agent is running.
     pub fn runs(&self, forest: &ForestId, node: &NodeId) -> bool {
         !process::agents(&self.layout.node(forest, node)).is_empty()
     }
 
-    /// Has this node any process?
+    /// Returns whether the node's agent or any of its children is running.
     fn lives(&self, forest: &ForestId, node: &NodeId) -> bool {
         self.runs(forest, node) || !process::children(&self.layout.node(forest, node)).is_empty()
     }
 
-    /// Of a forest that the registry does not know nothing may run: its nodes would get other settings and lose their
-    /// secrets.
+    /// Fails if nodes are running for a forest that is missing from the registry. Planting it again would overwrite
+    /// their configuration and delete their secrets.
     fn nobody_lives(&self, registry: &Registry, forest: &ForestId) -> Result<(), Failure> {
         if registry.forest(forest).is_some() {
             return Ok(());
@@ -113,8 +114,8 @@ impl Local {
         Err(Failure::new(Reason::NameTaken, message))
     }
 
-    /// A network that nobody has. The search begins at a place that follows from the name and the home, so that a dry run
-    /// tells it.
+    /// Picks an unused loopback network. The search is seeded from the forest's name and the state directory, so a dry
+    /// run predicts the result.
     fn network(&self, registry: &Registry, forest: &ForestId) -> Result<Network, Failure> {
         let taken: BTreeSet<Network> =
             Plan::all(registry).filter_map(|plan| plan.network).chain(ports::busy()).collect();
@@ -123,7 +124,7 @@ impl Local {
         })
     }
 
-    /// Keeps files and values for the engines of a forest that is being planted.
+    /// Stores the engines' files and variables for a forest that is being planted.
     fn keep_gifts(&self, forest: &ForestId, brought: &Brought) -> Result<(), Failure> {
         let dir = self.layout.gifts(forest);
         for (shelved, bytes) in &brought.contents {
@@ -136,7 +137,7 @@ impl Local {
         }
     }
 
-    /// Starts a node's agent, unless it runs.
+    /// Starts a node's agent unless it is already running.
     fn start(&self, plan: &Plan, node: &NodeId) -> Result<Awaited, Failure> {
         let dir = self.layout.node(&plan.id, node);
         let agent = if self.runs(&plan.id, node) {
@@ -148,14 +149,14 @@ impl Local {
         Ok(Awaited { target: target(plan, node)?, agent })
     }
 
-    /// Gives a node the programs and settings of the plan: its agent goes over to them, its servers run on.
+    /// Applies the plan's binaries and configuration to a node. The agent is replaced while its servers keep running.
     async fn equip(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
         node::prepare(&self.layout, plan, node)?;
         self.replace_agent(plan, node, &self.layout.node(&plan.id, node)).await
     }
 
-    /// The agent that runs reads its settings anew, by executing the newer file; one that was started by another path
-    /// than the node's own is ended and started: its servers go on meanwhile.
+    /// Makes the running agent execute the new binary, which also reloads its configuration. An agent that was not
+    /// started through the node's symlink is killed and restarted instead. Its servers keep running in both cases.
     async fn replace_agent(&self, plan: &Plan, node: &NodeId, dir: &NodeDir) -> Result<(), Failure> {
         let programs = &plan.programs;
         let refused =
@@ -187,15 +188,15 @@ impl Local {
         Ok(())
     }
 
-    /// Does the agent execute that file, and has it begun after it was `asked` to? With the same file it is the older
-    /// one for a moment, which knows no newer settings.
+    /// Returns whether the agent runs the planned binary and has started since `asked`. If the binary is unchanged,
+    /// only the uptime distinguishes it from the old agent, which has the old configuration.
     async fn has_come(&self, programs: &Programs, target: &Target, dir: &NodeDir, asked: Instant) -> bool {
         let executes = process::agents(dir).first().is_some_and(|agent| agent.executes(&programs.agent));
         let health = self.http.health(target).await;
         executes && health.is_ok_and(|health| health.report.uptime_seconds <= asked.elapsed().as_secs())
     }
 
-    /// Checks the ports of those of `nodes` that have no process yet.
+    /// Checks that the ports are free for those `nodes` that have no process yet.
     async fn check_ports(&self, plan: &Plan, nodes: &[NodeId]) -> Result<(), Failure> {
         let is_nimsforest = plan.programs.engine == EngineKind::Nimsforest;
         let dead = nodes.iter().filter(|node| !self.lives(&plan.id, node));
@@ -206,7 +207,7 @@ impl Local {
     }
 }
 
-/// Where a node is asked.
+/// Returns the address at which a node is queried.
 fn target(plan: &Plan, node: &NodeId) -> Result<Target, Failure> {
     let ip = plan.address(node).ok_or_else(|| {
         Failure::new(Reason::LocalState, format!("{node} has no address in the record of forest {}", plan.id))
@@ -214,15 +215,15 @@ fn target(plan: &Plan, node: &NodeId) -> Result<Target, Failure> {
     Ok(Target::at(node.clone(), ip.into()))
 }
 
-/// Their registry.
+/// Opens the registry of the local forests.
 pub fn store(layout: &Layout) -> Result<Store, Failure> {
     Store::local(&layout.registry(), &layout.queue(), layout.kept_registries())
 }
 
-/// Where the local forests of this user lie, whether or not there are any.
+/// Returns the directory layout of this user's local forests, whether or not any exist.
 ///
 /// # Errors
-/// [`Failure`] where no home directory is known.
+/// Returns a [`Failure`] if no home directory is known.
 pub fn layout(env: &Environment) -> Result<Layout, Failure> {
     let state = env.xdg("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
         Failure::new(Reason::LocalState, "neither HOME nor XDG_STATE_HOME is set: set one of them")

@@ -1,4 +1,4 @@
-//! A node's directory and the settings of its agent.
+//! Creates a local node's directory and agent configuration.
 
 use forest_core::agent_yaml::{AgentYaml, Engine, File, Firewall, Listen};
 use forest_core::id::NodeId;
@@ -12,14 +12,14 @@ use crate::failure::Failure;
 use crate::files;
 use crate::forest::gifts::{Gift, Gifts};
 
-/// Makes the directories of `node` and writes its agent's settings. Done again, it changes nothing else.
+/// Creates the directory of `node` and writes its agent's configuration. The function is idempotent.
 pub fn prepare(layout: &Layout, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
     let dir = layout.node(&plan.id, node);
     files::make_dir(dir.path())?;
     files::replace(&dir.config(), &settings(layout, plan, node)?)
 }
 
-/// The text of agent.yaml: standard ports on the node's own address, no firewall, everything in its directory.
+/// Renders `agent.yaml`: standard ports on the node's own address, no firewall, and all state in the node's directory.
 fn settings(layout: &Layout, plan: &Plan, node: &NodeId) -> Result<String, Failure> {
     let (forest, gifts, ip) = (&plan.id, &plan.gifts, target(plan, node)?.ip);
     let dir = layout.node(forest, node);
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_yaml_whatever_the_paths_hold() {
+    fn agent_config_is_valid_yaml_with_special_characters_in_paths() {
         let programs = Programs {
             agent: "/a".into(),
             engine: EngineKind::NatsServer,

@@ -1,4 +1,4 @@
-//! Are a node's ports free? Asked of the kernel by binding each for a moment.
+//! Checks that a node's ports are free by briefly binding each one.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -10,16 +10,17 @@ use forest_core::reason::Reason;
 use crate::failure::Failure;
 use crate::forest::network::Network;
 
-/// Client, cluster, monitoring, agent, and those of the witness.
+/// A node's ports: client, cluster, monitoring, agent health, witness client and witness cluster.
 const PORTS: [u16; 6] = [4222, 6222, 8222, 8223, 4223, 6223];
-/// A process that was killed is no longer listed, and yet holds its ports until its last writes are through.
+/// Maximum wait for a port to be released. A killed process is no longer listed but holds its ports until its last
+/// writes complete.
 const ENDS: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(100);
 
-/// [`check`], with patience for those that end.
+/// Retries [`check`] for a few seconds, so that exiting processes can release their ports.
 ///
 /// # Errors
-/// As [`check`].
+/// Fails in the same cases as [`check`].
 pub async fn check_in_time(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure> {
     let asked = Instant::now();
     loop {
@@ -30,10 +31,10 @@ pub async fn check_in_time(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure
     }
 }
 
-/// Checks that a node can listen at `ip`; NimsForest's monitoring wants its port on all addresses.
+/// Checks that a node can listen at `ip`. NimsForest also needs its monitoring port on all addresses.
 ///
 /// # Errors
-/// [`Failure`] naming the port, and what may hold it.
+/// Returns a [`Failure`] that names the port and what may be using it.
 pub fn check(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure> {
     PORTS.iter().try_for_each(|port| bind(SocketAddr::from((ip, *port))))?;
     if nimsforest { bind((Ipv4Addr::UNSPECIFIED, 8222).into()) } else { Ok(()) }
@@ -60,18 +61,18 @@ fn bind(address: SocketAddr) -> Result<(), Failure> {
     Err(Failure::new(Reason::PortTaken, message))
 }
 
-/// The networks of the loopback in which anybody listens.
+/// Returns the loopback networks that have a TCP listener.
 pub fn busy() -> BTreeSet<Network> {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
     table.lines().filter_map(listener).filter_map(Network::of).collect()
 }
 
-/// The address of a line of /proc/net/tcp that stands for a listener (state 0A).
+/// Returns the local address from a line of `/proc/net/tcp` if the socket is listening (state `0A`).
 fn listener(line: &str) -> Option<Ipv4Addr> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, _) = fields.next()?.split_once(':')?;
     (fields.nth(1)? == "0A").then_some(())?;
-    // Four bytes in network order, printed as one number of this machine.
+    // The kernel prints the network-order bytes as one native-endian integer.
     Some(Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes()))
 }
 
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_that_ends_is_waited_for() {
+    async fn check_waits_for_a_port_to_be_released() {
         let ip = Ipv4Addr::new(127, 231, 77, 2);
         let held = TcpListener::bind((ip, 8223)).unwrap();
         assert!(check(ip, false).is_err());
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_listeners_count() {
+    fn only_listening_sockets_are_parsed() {
         let line = |state| format!("   0: 0100007F:1F90 00000000:0000 {state} 00000000:00000000 00:00000000");
         assert_eq!(
             listener(&line("0A")).is_some(),

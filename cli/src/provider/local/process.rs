@@ -1,8 +1,10 @@
-//! The processes of a node, found in /proc by what only they have: an agent and its commands by the path of its
-//! settings, a child of it by the agent's mark and a path of the node in its environment or command line. No file is needed for
-//! it, so nothing escapes that a killed agent, or a killed morpheus, has left behind.
+//! Finds a node's processes in `/proc`. An agent and its commands are identified by the path of the node's
+//! configuration file. A child is identified by the agent's marker variable together with a node path in its
+//! environment or command line. No PID file is needed, so processes left behind by a killed agent or a killed morpheus
+//! are found too.
 //!
-//! A process is held by a pidfd, opened before it is looked at: no signal ever meets another one.
+//! Each process is held by a pidfd and identified again after that is opened, so PID reuse cannot send a signal to the
+//! wrong process.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,11 +19,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::layout::NodeDir;
 
-/// What every child of an agent has in its environment.
+/// Marker variable in the environment of every child of an agent.
 const CHILD_MARK: &[u8] = b"FOREST_AGENT_CHILD=";
-/// How often a process that is waited for is looked at.
+/// Poll interval while waiting for a process to exit.
 const LOOK: Duration = Duration::from_millis(50);
-/// How many milliseconds a process may be in the midst of an exec: few, but the machine may be a loaded one.
+/// Maximum number of 1 ms polls while a process is in the middle of an exec. An exec is fast, but the host may be under
+/// load.
 const EXEC_LOOKS: u32 = 500;
 
 #[derive(Debug)]
@@ -30,7 +33,7 @@ pub struct Process {
     fd: OwnedFd,
 }
 
-/// The agents of a node: one, or none.
+/// Finds a node's agent processes. There is normally at most one.
 pub fn agents(node: &NodeDir) -> Vec<Process> {
     let config = node.config();
     find(|pid| {
@@ -42,8 +45,7 @@ pub fn agents(node: &NodeDir) -> Vec<Process> {
     })
 }
 
-/// What was asked of a node's agent by a command of its own and goes on, though whoever asked is gone: a `leave` that
-/// follows its node out.
+/// Finds a node's running agent commands other than `run`, such as a `leave` that has outlived its caller.
 pub fn commands(node: &NodeDir) -> Vec<Process> {
     let config = node.config();
     find(|pid| {
@@ -54,12 +56,13 @@ pub fn commands(node: &NodeDir) -> Vec<Process> {
     })
 }
 
-/// What the agents of a node have started: engine and witness, and what those have started.
+/// Finds the processes that a node's agents started (engine and witness) and their descendants.
 pub fn children(node: &NodeDir) -> Vec<Process> {
     let mut inside = node.path().as_os_str().as_bytes().to_owned();
     inside.push(b'/');
     find(|pid| {
-        // First, for it waits out an exec, in which the environment is empty too.
+        // Read the command line first because that waits for an exec to finish. The environment is also empty during an
+        // exec.
         let arguments = command_line(pid);
         let environment = read(pid, "environ");
         environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(CHILD_MARK))
@@ -71,14 +74,15 @@ fn contains(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window == part)
 }
 
-/// A process that is gone, or not ours to look into, has nothing to read; nor has a zombie.
+/// Reads a file under `/proc/PID`. The result is empty if the process is gone, inaccessible or a zombie.
 fn read(pid: i32, file: &str) -> Vec<u8> {
     std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }
 
-/// A process in the midst of an exec, as an agent is that goes over to a newer one, has no arguments for a moment.
+/// Reads a process's command line. It is briefly empty during an exec, such as an agent upgrade, so this waits for the
+/// exec to finish.
 fn command_line(pid: i32) -> Vec<u8> {
-    // A kernel thread or a zombie, which has none for good, has no executable either.
+    // Kernel threads and zombies never have a command line, but they have no executable either.
     after_exec(|| read(pid, "cmdline"), || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok())
 }
 
@@ -104,7 +108,7 @@ fn find(is_it: impl Fn(i32) -> bool) -> Vec<Process> {
         .filter_map(|pid| {
             Some(Process { pid, fd: pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()? })
         })
-        // Once more, now that the pidfd holds it.
+        // Check again now that the pidfd is open, in case the PID was reused.
         .filter(|process| is_it(process.pid))
         .collect()
 }
@@ -114,31 +118,31 @@ impl Process {
         self.pid
     }
 
-    /// Asks it to end.
+    /// Sends SIGTERM.
     ///
     /// # Errors
-    /// The kernel's, where it may not be asked; one that is gone is no failure.
+    /// Fails if the kernel rejects the signal. A process that has already exited is not an error.
     pub fn term(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Asks it to execute its successor.
+    /// Sends SIGHUP, which makes an agent execute its new binary.
     pub fn hup(&self) -> io::Result<()> {
         self.signal(Signal::HUP)
     }
 
-    /// Does it execute this very file?
+    /// Returns whether the process is running this file, with symlinks resolved.
     pub fn executes(&self, file: &Path) -> bool {
         let running = std::fs::read_link(format!("/proc/{}/exe", self.pid));
         running.is_ok_and(|running| std::fs::canonicalize(file).is_ok_and(|file| file == running))
     }
 
-    /// Is `path` the name by which it was started?
+    /// Returns whether `path` is the process's `argv[0]`.
     pub fn is_started_as(&self, path: &Path) -> bool {
         command_line(self.pid).split(|byte| *byte == 0).next() == Some(path.as_os_str().as_bytes())
     }
 
-    /// Ends it.
+    /// Sends SIGKILL.
     pub fn kill(&self) -> io::Result<()> {
         self.signal(Signal::KILL)
     }
@@ -155,7 +159,7 @@ impl Process {
         poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Waits for its end; `false`: it lives on after `limit`.
+    /// Waits up to `limit` for the process to exit, and returns whether it did.
     pub async fn gone_within(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         while !self.is_gone() {
@@ -176,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exec_is_waited_out_and_a_zombie_is_not() {
+    fn empty_command_line_is_retried_during_exec_but_not_for_a_zombie() {
         let slow = || {
             let mut looks = [&b""[..], b"", b"run"].into_iter();
             move || looks.next().unwrap().to_vec()
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_nodes_processes_are_found_ended_and_no_others() {
+    async fn only_the_nodes_own_processes_are_found_and_stopped() {
         let layout = Layout::new("/tmp/morpheus process test".into());
         let node = |n| layout.node(&"grove".parse().unwrap(), &format!("grove-node-{n}").parse().unwrap());
         let (one, ten) = (node(1), node(10));
@@ -195,7 +199,7 @@ mod tests {
             command.args(["-c", script, "sh"]).args(arguments).stdin(Stdio::piped());
             command
         };
-        // `read` is the shell's own and waits for its standard input, which ends with the test.
+        // `read` is a shell builtin that blocks on stdin, which closes when the test ends.
         let wait = "read line; :";
         let config = ten.config();
         let mut agent =
@@ -208,7 +212,7 @@ mod tests {
 
         let pids =
             |found: &[Process]| found.iter().map(|process| process.pid.unsigned_abs()).collect::<Vec<_>>();
-        // A process that is just being executed has no command line for a moment.
+        // A process briefly has no command line during exec.
         let until = Instant::now() + Duration::from_secs(60);
         let all = |node| [agents(node), children(node), commands(node)];
         while all(&ten).map(|found| pids(&found))

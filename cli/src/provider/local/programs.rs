@@ -1,4 +1,4 @@
-//! The programs that local nodes run, and where they are found.
+//! Finds the binaries that local nodes run.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use crate::forest::server_download::{ObtainedServer, ServerDownloader};
 use crate::forest::{engines, record};
 use crate::nats_release;
 
-/// Why there is one NimsForest a machine.
+/// Error message that explains why a host can run only one NimsForest node.
 pub const ONE_NIMSFOREST: &str = "NimsForest runs as one local node only, for its monitoring port 8222 is the \
                                   machine's: plant `small`, or take nats-server with --engine-binary";
 
-/// What the nodes of a forest run.
+/// The binaries that a local forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Programs {
-    /// forest-agent.
+    /// Path of the `forest-agent` binary.
     pub agent: PathBuf,
     pub engine: EngineKind,
-    /// The engine's executable; `None`: each node fetches its own.
+    /// Path of the engine binary, or `None` if each node downloads its own.
     pub binary: Option<PathBuf>,
-    /// Where that is fetched from.
+    /// Download URL and checksum of the engine binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<Download>,
 }
@@ -38,10 +38,11 @@ impl record::Programs for Programs {
     }
 }
 
-/// The programs of a new forest of `count` nodes: as the command line says, else as configured, else found.
+/// Finds the binaries for a new forest of `count` nodes. The command line takes precedence, then the configuration,
+/// then a search of this host.
 ///
 /// # Errors
-/// [`Failure`] naming what is missing and how to get it.
+/// Returns a [`Failure`] that names the missing binary and how to get it.
 pub(crate) async fn find(
     args: &args::Programs,
     engine: &Engine,
@@ -121,7 +122,7 @@ fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
     })
 }
 
-/// An executable that somebody named, by `by`.
+/// Resolves an explicitly specified executable. `by` is the option or key that specified it.
 pub fn given(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     let full = std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))?;
     if is_executable(&full) {
@@ -137,7 +138,7 @@ fn in_path(name: &str, env: &Environment) -> impl Iterator<Item = PathBuf> {
     env.binary_directories().into_iter().map(move |dir| dir.join(name)).filter(|path| is_executable(path))
 }
 
-/// Can the file at `path` be executed by somebody?
+/// Returns whether `path` is a file with any execute bit set.
 pub(super) fn is_executable(path: &Path) -> bool {
     path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_a_way_to_get_it() {
+    fn missing_binary_error_names_the_binary_or_a_remedy() {
         let env = Environment::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
         let err = find(&agent_is_true(), &Engine::default(), 1, &env).unwrap_err();
         assert!(err.reason == Reason::ProgramMissing && err.message.contains("nats-server/releases"));
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_goes_before_the_configuration() {
+    fn command_line_overrides_the_configuration() {
         let env = Environment::default();
         let engine =
             Engine { kind: Some(EngineKind::Nimsforest), binary: Some("/bin/true".into()), download: None };

@@ -1,4 +1,4 @@
-//! What forests ask of this machine.
+//! The `Provider` implementation for local forests.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ use crate::store::Store;
 use crate::ui::Ui;
 use crate::ui::progress::Progress;
 
-/// So many lines of before are told to who follows the logs, as journalctl does.
+/// Number of past lines shown when following logs, as in `journalctl`.
 const TAIL: usize = 10;
 
 impl Ledger for Local {
@@ -82,7 +82,7 @@ impl Provider for Local {
         format!("what was started of forest {forest} goes on by itself")
     }
 
-    /// Its programs may have been named by their files.
+    /// Returns the command as typed, because it may specify binaries by path.
     fn resume(typed: String, _: &str) -> String {
         typed
     }
@@ -90,7 +90,7 @@ impl Provider for Local {
     fn hold(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
         let lock = lock::acquire(&self.layout, forest)?;
         if is_new && self.store.read()?.forest(forest).is_none() {
-            // Of an earlier forest of this name, whose founding nobody could go on from.
+            // Delete secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
             self.store.forget_secrets(forest)?;
         }
         Ok(Some(lock))
@@ -103,7 +103,7 @@ impl Provider for Local {
         let strays = entries.iter().map(|id| Orphan { kind: "entry", id: id.clone() });
         let strays =
             strays.chain(directories.iter().map(|id| Orphan { kind: "directory", id: id.to_string() }));
-        // Who has left is taken away, also while its agent runs still.
+        // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
             registry.tombstone(&plan.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
         };
@@ -140,7 +140,7 @@ impl Provider for Local {
             let mut lines = logs.read();
             lines.retain(|line| span.from.is_none() || line.time >= span.from);
             if std::mem::take(&mut is_first) {
-                // Who follows is after what comes, and sees in what it comes.
+                // When following, show only a few past lines as context.
                 let usual = (span.follow && span.from.is_none()).then_some(TAIL);
                 lines = newest(lines, span.tail.or(usual));
             }
@@ -227,13 +227,14 @@ impl Provider for Local {
         brought: &Brought,
         _: &mut Progress,
     ) -> Result<Vec<Awaited>, Failure> {
-        // Before there is an engine that misses them.
+        // Store the launch options before any engine starts and needs them.
         self.keep_gifts(&plan.id, brought)?;
         self.adopt(plan, prepared)?;
         nodes.iter().map(|node| self.start(plan, node)).collect()
     }
 
-    /// Members that run serve on by what they run, and say so where that is another server.
+    /// Replaces missing binaries and returns the members whose agent is not running. Running members keep their current
+    /// server process, and report it if that differs from the new binary.
     async fn repair(
         &self,
         forest: &ForestId,
@@ -290,7 +291,7 @@ impl Provider for Local {
     }
 
     async fn forget(&self, plan: &Plan) -> Result<(), Failure> {
-        // Only an empty one goes.
+        // This removes the directory only if it is empty.
         let _ = std::fs::remove_dir(self.layout.forests());
         lock::remove(&self.layout, &plan.id)
     }
@@ -351,8 +352,8 @@ impl Provider for Local {
         copies::make(&self.layout, &forest.plan.id, newer)
     }
 
-    /// The agent executes its successor and its servers do not notice; the engine lets its clients go first. Which node has
-    /// what is seen by the files that its processes execute.
+    /// Upgrades a node. The agent executes its new binary without affecting its servers, and the engine drains its
+    /// clients before it restarts. The executables of the running processes show whether the engine needs a restart.
     async fn go_over(
         &self,
         forest: &Forest<'_, Self>,
@@ -386,7 +387,7 @@ impl Local {
         Ok(())
     }
 
-    /// The forest runs these programs from now on, by copies of its own.
+    /// Copies these binaries into the forest's directory and records the copies as its binaries.
     fn adopt(&self, plan: &mut Plan, next: &Programs) -> Result<(), Failure> {
         let made = copies::make(&self.layout, &plan.id, next)?;
         if made != plan.programs {
@@ -399,7 +400,7 @@ impl Local {
         Ok(())
     }
 
-    /// A command of a node's agent.
+    /// Builds an agent command for a node.
     fn command(&self, plan: &Plan, node: &NodeId, words: &[&str]) -> Command {
         let mut command = Command::new(&plan.programs.agent);
         command.args(words).arg("--json").arg("--config").arg(self.layout.node(&plan.id, node).config());

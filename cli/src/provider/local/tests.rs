@@ -54,7 +54,7 @@ fn grown(registry: &Registry, count: u8) -> (Option<Registry>, Plan, Vec<NodeId>
 }
 
 #[test]
-fn a_growth_that_was_cut_short_is_not_doubled() {
+fn resumed_grow_does_not_add_nodes_twice() {
     let active = settled(&planted(1), &plan(&planted(1)).members).unwrap();
     let (grown_once, first, nodes) = grown(&active, 2);
     assert_eq!((first.members.len(), nodes.len()), (3, 2));
@@ -62,7 +62,7 @@ fn a_growth_that_was_cut_short_is_not_doubled() {
 }
 
 #[test]
-fn a_network_has_an_end() {
+fn grow_fails_when_the_network_is_full() {
     let all = |registry: &Registry| settled(registry, &plan(registry).members).unwrap();
     let mut registry = all(&planted(100));
     for count in [100, 54] {
@@ -72,9 +72,10 @@ fn a_network_has_an_end() {
     assert!(err.message.contains("as many nodes as its network"), "{err}");
 }
 
-/// Files of builds of 9e028f5 and of today: a forest without gifts is written as those had it.
+/// Compares the registry with golden files from commit 9e028f5 and from the current format. A forest without launch
+/// options must serialize as it did in that commit.
 #[test]
-fn what_is_written_is_as_ever() {
+fn registry_records_match_the_golden_file() {
     let (grove, mut states) = (grove(), Vec::new());
     let mut registry = planted(3);
     let mut then = |what, registry: &mut Registry, next: Option<Registry>| {
@@ -114,9 +115,9 @@ fn what_is_written_is_as_ever() {
 }
 
 proptest! {
-    /// Whatever is done in whatever order: no number is given twice, and every member has its own address.
+    /// In any order of operations, no node number is reused and every member has its own address.
     #[test]
-    fn numbers_and_addresses_are_given_once(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
+    fn node_numbers_and_addresses_are_unique(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
         let mut registry = planted(1);
         let mut last = plan(&registry).next_node;
         for (grows, count) in steps {

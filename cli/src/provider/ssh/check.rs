@@ -1,11 +1,11 @@
-//! What forests on machines that somebody has already need of this laptop.
+//! Checks the operator's setup for the SSH provider.
 
 use super::Machines;
 use crate::forest::provider::Ledger as _;
 use crate::provider::checks::{Checks, Part};
 use crate::ui::counted;
 
-/// Machines that somebody has already: that each is reached, and the registry read.
+/// Checks that the configuration is valid, each machine is reachable and the registry is readable.
 pub(in crate::provider) async fn check(checks: &mut Checks<'_>, wants: impl Fn(Part) -> bool) {
     let path = checks.path();
     let machines = match Machines::open(checks.named, checks.env) {

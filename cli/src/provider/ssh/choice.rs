@@ -1,4 +1,5 @@
-//! Which machines become nodes: those that were named, else configured ones; none that is a node already.
+//! Selects the machines for new nodes from the command line, or else from the configuration. Machines that are already
+//! nodes are excluded.
 
 use forest_core::reason::Reason;
 use futures::future::{join_all, try_join_all};
@@ -13,7 +14,8 @@ use crate::provider::hetzner::elf::Architecture;
 use crate::ui::counted;
 
 impl Machines {
-    /// Machines for `more` new nodes, and for those of the forest that were left without one; what all of them are.
+    /// Selects machines for `more` new nodes, or for the pending nodes without a machine if there are more of those.
+    /// Also returns their common architecture.
     pub(super) async fn choose(
         &self,
         plan: Option<&Plan>,
@@ -42,7 +44,7 @@ impl Machines {
         Ok((free, architecture))
     }
 
-    /// So many machines that can become nodes, each with its architecture.
+    /// Returns `count` machines that can become nodes, each with its architecture.
     async fn free(&self, count: usize, named: &args::Programs) -> Result<Vec<(Machine, String)>, Failure> {
         let all = if named.machines.is_empty() { &self.configured } else { &named.machines };
         let (taken, mut free): (Vec<&String>, Vec<&String>) =
@@ -68,7 +70,7 @@ impl Machines {
         Ok(free)
     }
 
-    /// A machine that is no node yet, and its architecture.
+    /// Checks that a machine is not a node yet, and returns it with its architecture.
     async fn bare(&self, to: &str) -> Result<(Machine, String), Failure> {
         let (facts, ip) = (self.look(to).await?, self.login.address(to).await?);
         let Some(node) = facts.node else {
@@ -82,7 +84,7 @@ impl Machines {
         Err(Failure::new(Reason::NotSupported, message))
     }
 
-    /// Every configured machine, and whether it is a node or can become one.
+    /// Probes every configured machine and reports whether it is a node or can become one.
     pub(crate) async fn look_at_all(&self) -> Vec<Result<String, Failure>> {
         let look = async |to: &String| {
             let facts = self.look(to).await?;

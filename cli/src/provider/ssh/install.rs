@@ -1,5 +1,4 @@
-//! What is done on a machine so that it is a node, and so that it is none any more. Each script may be cut short, and run
-//! again.
+//! Shell scripts that install a node on a machine and uninstall it. Each script is safe to interrupt and run again.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,17 +14,19 @@ use crate::forest::gifts::Gifts;
 use crate::forest::shelf::{Programs, Shelved};
 use crate::plain;
 
-/// Where programs are kept on a machine, by which its agent fetches them.
+/// Directory on a machine from which its agent fetches binaries.
 pub(super) const SHELF: &str = "/opt/nimsforest/programs";
-/// Where an agent looks for what it is told.
+/// Path of the agent's configuration file.
 const SETTINGS: &str = "/etc/morpheus/agent.yaml";
 
-/// What is asked before anything is done: architecture, user, init system, the directory `$1`, whose node it is.
+/// Preflight script. Prints the architecture, the user ID, the init system, whether the directory `$1` exists, and the
+/// IDs of any installed node.
 const LOOK: &str = "uname -m; id -u; test -d /run/systemd/system && echo systemd || echo none
 test -d \"$1\" && echo there || echo missing
 sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d '\"' | tr '\\n' ' '";
 
-/// Waits until the file `$2` says `$1`, for what others write may be seen a moment later: else it is another file.
+/// Waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a delay. A
+/// timeout means that the machine has a different file at that path.
 const SEES: &str = r#"n=0
 until grep -qs -- "$1" "$2"; do
     n=$((n + 1))
@@ -33,7 +34,8 @@ until grep -qs -- "$1" "$2"; do
     sleep 1
 done"#;
 
-/// Puts `$3` bytes at the path `$1`, with the permissions `$2`: where ssh is cut short, its input ends early.
+/// Atomically writes stdin to the path `$1` with mode `$2`. It checks for `$3` bytes because an interrupted ssh just
+/// ends the input early.
 const PUT: &str = r#"set -e
 dir=$(dirname "$1") new=$(dirname "$1")/.$(basename "$1").new
 # The servers' own user comes by there, whatever umask root has.
@@ -45,8 +47,8 @@ cat >"$new"
 chmod "$2" "$new"
 mv "$new" "$1""#;
 
-/// Who begins anew finds no store and no state of a node of before: both are set aside, under names that `uninstall --data`
-/// knows, and nothing is deleted.
+/// Moves a previous node's store and state aside before a fresh install. Nothing is deleted, and `uninstall --data`
+/// recognizes the new names.
 const ASIDE: &str = r#"set -e
 [ ! -e /etc/morpheus/agent.yaml ] || exit 0
 data=/var/lib/nimsforest/jetstream state=/var/lib/forest-agent
@@ -61,13 +63,14 @@ const CHECK_STATE: &str = r#"set -e
 "$1" --version >/dev/null
 output=$("$1" check-state /var/lib/forest-agent 2>&1) || printf '%s\n' "${output:-exit status $?}""#;
 
-/// Has the agent `$1` take the place of one of before, and start.
+/// Installs the agent binary `$1` over any previous one, and starts it.
 const START: &str = r#"set -e
 cp "$1" /usr/local/bin/.forest-agent.new
 mv /usr/local/bin/.forest-agent.new /usr/local/bin/forest-agent
 /usr/local/bin/forest-agent install"#;
 
-/// Takes the node `$1` away, and with `--data` as `$2` what it stored. The node of somebody else is left alone.
+/// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. A machine that hosts a different node is left
+/// unchanged.
 const END: &str = r#"set -e
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 if [ -e "$config" ]; then
@@ -78,17 +81,17 @@ rm -rf /opt/nimsforest/programs
 rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
-/// What a machine is.
+/// Facts gathered from a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Facts {
-    /// In the words of compilers.
+    /// CPU architecture, as printed by `uname -m`.
     pub(super) architecture: String,
-    /// The node that it is already: of which forest, and which of it.
+    /// Forest ID and node ID of the installed node, if there is one.
     pub(super) node: Option<String>,
 }
 
 impl Machines {
-    /// Looks what a machine is, and whether forest-agent can run there.
+    /// Gathers a machine's facts and checks that `forest-agent` can run there.
     pub(super) async fn look(&self, to: &str) -> Result<Facts, Failure> {
         let dir = match &self.way {
             Way::Share(_) => Path::new("/"),
@@ -98,7 +101,7 @@ impl Machines {
         facts(&text, dir).map_err(|why| Failure::new(Reason::NotSupported, format!("{to}: {why}")))
     }
 
-    /// Puts a program where the agent of a machine fetches it.
+    /// Uploads a binary to the directory from which the machine's agent fetches it, unless it is already there.
     pub(super) async fn put(&self, to: &str, file: &str, bytes: &[u8]) -> Result<(), Failure> {
         let has = format!("test -e {SHELF}/\"$1\" && echo yes || true");
         if self.login.run(to, &has, &[file], b"").await?.is_empty() {
@@ -107,12 +110,12 @@ impl Machines {
         Ok(())
     }
 
-    /// Writes a file there, whole.
+    /// Atomically writes a file on the machine.
     async fn write(&self, to: &str, path: &str, mode: &str, bytes: &[u8]) -> Result<(), Failure> {
         self.login.run(to, PUT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
     }
 
-    /// Makes a machine a node of a planting, or brings it back.
+    /// Installs a node on a machine, or reinstalls and starts an existing one.
     pub(super) async fn install(
         &self,
         to: &str,
@@ -150,12 +153,12 @@ impl Machines {
         Err(Failure::new(Reason::StateFormat, message))
     }
 
-    /// Takes a node off its machine. `data`: what it stored goes as well.
+    /// Uninstalls a node from its machine. With `data`, also deletes its data.
     pub(super) async fn uninstall(&self, to: &str, node: &str, data: bool) -> Result<(), Failure> {
         self.login.run(to, END, &[node, if data { "--data" } else { "" }], b"").await.map(drop)
     }
 
-    /// What the agent of a node is told.
+    /// Builds a node's agent configuration.
     pub(super) fn settings(
         &self,
         plan: &Plan,
@@ -205,7 +208,7 @@ mod tests {
     use crate::environment::Environment;
 
     #[test]
-    fn a_node_is_told_of_the_share_and_where_its_programs_lie() {
+    fn agent_config_names_the_share_the_binaries_and_the_monitoring_policy() {
         crate::install_tls();
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.yaml");
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_cannot_be_a_node_says_why() {
+    fn unsuitable_machine_is_rejected_with_the_reason() {
         let facts = |text| facts(text, Path::new("/mnt/forest"));
         let known = facts("x86_64\n0\nsystemd\nthere\n").unwrap();
         assert_eq!((known.architecture.as_str(), known.node), ("x86_64", None));

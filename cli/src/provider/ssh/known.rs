@@ -1,4 +1,5 @@
-//! Which machine bears which node, as this laptop keeps it: a file a planting, which no node can write.
+//! The CLI host's inventory of which machine hosts which node. It has one local file per forest instance, which no node
+//! can write.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,25 +14,25 @@ use crate::failure::Failure;
 use crate::files;
 use crate::forest::gifts::Gifts;
 
-/// A machine.
+/// A machine that hosts a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Machine {
-    /// As ssh is told: `root@host`, or a name of its configuration.
+    /// SSH destination: `root@host`, or an alias from the SSH configuration.
     pub(super) to: String,
-    /// Where its agent is asked how it is.
+    /// Address for health queries to the machine's agent.
     pub(super) ip: IpAddr,
 }
 
-/// What is kept of a planting.
+/// Inventory of one forest instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Kept {
-    /// By node.
+    /// Machines by node ID.
     pub(super) machines: BTreeMap<String, Machine>,
-    /// What the engines are given.
+    /// Launch options of the engines.
     pub(super) gifts: Gifts,
 }
 
-/// The directory of these files.
+/// Directory of the inventory files.
 #[derive(Debug, Clone)]
 pub(super) struct Known(PathBuf);
 
@@ -51,7 +52,7 @@ impl Known {
         serde_json::from_slice(&std::fs::read(path).ok()?).ok()
     }
 
-    /// Nothing, where another laptop planted it.
+    /// Returns the forest's inventory, which is empty if another CLI host planted the forest.
     pub(super) fn of(&self, plan: &Plan) -> Kept {
         Self::read(&self.path(plan)).unwrap_or_default()
     }
@@ -62,11 +63,11 @@ impl Known {
     }
 
     pub(super) fn forget(&self, plan: &Plan) {
-        // There may never have been one.
+        // The file may not exist.
         let _ = std::fs::remove_file(self.path(plan));
     }
 
-    /// Does any node have this machine?
+    /// Returns whether a node of any forest uses this SSH destination.
     pub(super) fn is_taken(&self, to: &str) -> bool {
         let files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
         let kept = files.filter_map(|file| Self::read(&file.path()));

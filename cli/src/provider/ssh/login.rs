@@ -1,4 +1,5 @@
-//! ssh to machines that somebody has: by his own configuration, keys and known hosts. Nothing secret is an argument.
+//! Runs commands on existing machines with the operator's own SSH configuration, keys and known hosts. Secrets are
+//! never passed as arguments.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,8 +14,9 @@ use crate::failure::Failure;
 use crate::provider::hetzner::ssh::program;
 use crate::{plain, shell};
 
-/// Nobody is asked anything, and nothing of this laptop is lent to the machine. Of two values ssh takes the first, and the
-/// command line's comes first. A machine that is only busy answers within half a minute, and a dead one costs no more.
+/// Options that disable prompts and forwarding. The user's configuration cannot override them, because ssh uses the
+/// first value it finds and reads the command line first. The 30 s connect timeout is long enough for a busy machine
+/// and limits the wait for a dead one.
 const OPTIONS: [&str; 8] = [
     "BatchMode=yes",
     "ConnectTimeout=30",
@@ -25,14 +27,14 @@ const OPTIONS: [&str; 8] = [
     "PermitLocalCommand=no",
     "Tunnel=no",
 ];
-/// With this ssh says that it came to nobody.
+/// Exit status of ssh when the connection fails.
 const NOT_REACHED: i32 = 255;
 
-/// How machines are logged in to.
+/// SSH client for existing machines.
 #[derive(Debug, Clone)]
 pub(super) struct Login {
     program: PathBuf,
-    /// Variables that ssh is not given: the user's configuration may send any along.
+    /// Variables removed from ssh's environment, because the user's configuration could forward them.
     hidden: Vec<String>,
 }
 
@@ -41,7 +43,7 @@ impl Login {
         Ok(Self { program: program(env)?, hidden: env.own_names() })
     }
 
-    /// ssh to `to`, running `words` there; `more` options go before.
+    /// Returns an ssh command that runs `words` on `to`. `more` holds additional ssh options.
     pub(super) fn command(&self, to: &str, more: &[&str], words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(OPTIONS.iter().flat_map(|option| ["-o", option])).args(more).args(["--", to]);
@@ -53,10 +55,11 @@ impl Login {
         command
     }
 
-    /// Runs a script there with these arguments; what it prints.
+    /// Runs a shell script on the machine with these arguments and `input` on stdin. Returns its stdout.
     ///
     /// # Errors
-    /// `ssh_failed` where nobody is reached; `agent_start` with the last line that the script complains in.
+    /// Fails with `ssh_failed` if the machine is unreachable, and with `agent_start` and the last line of stderr if the
+    /// script fails.
     pub(super) async fn run(
         &self,
         to: &str,
@@ -83,7 +86,7 @@ impl Login {
         })
     }
 
-    /// The address that ssh takes for `to`.
+    /// Resolves the address that ssh would connect to for `to`.
     pub(super) async fn address(&self, to: &str) -> Result<IpAddr, Failure> {
         let mut asked = Command::new(&self.program);
         let output = asked.args(["-G", "--", to]).stdin(Stdio::null()).output().await;
@@ -106,7 +109,7 @@ async fn spoken(mut command: Command, input: &[u8]) -> std::io::Result<Output> {
     let stdin = child.stdin.take();
     let write = async {
         if let Some(mut stdin) = stdin {
-            // Who does not read to the end says why himself.
+            // If the child stops reading early, its exit status and stderr explain why.
             let _ = stdin.write_all(input).await;
         }
     };

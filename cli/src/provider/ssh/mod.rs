@@ -1,7 +1,7 @@
-//! Machines that somebody has already: forest-agent is installed on them over ssh, and taken off again.
+//! The SSH provider, which installs and uninstalls `forest-agent` on existing machines.
 //!
-//! Whose node a machine is, this laptop keeps to itself (`known`): nodes can write the registry, and a stolen one would
-//! lead root's commands to where it likes. What nodes run comes from here too, over the same way.
+//! The mapping from nodes to machines is stored only on the CLI host (`known`). Nodes can write to the registry, so a
+//! compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host, over SSH.
 
 pub(super) mod check;
 mod choice;
@@ -28,33 +28,34 @@ use crate::forest::{record, shelf};
 use crate::store::{Store, failed};
 use crate::webdav::{Client, WebDav, dirs};
 
-/// The provider of these forests.
+/// Provider name in the records of SSH forests.
 const PROVIDER: &str = "ssh";
 
-/// What is wanted of such a forest.
+/// Desired state of an SSH forest.
 type Plan = record::Plan<Option<shelf::Programs>>;
 
-/// The plan of a forest, if it is on such machines.
+/// Returns a forest's desired state if it is an SSH forest.
 #[must_use]
 pub(super) fn find_plan(registry: &Registry, forest: &ForestId) -> Option<Plan> {
     Plan::find(registry, forest).filter(|plan| plan.provider == PROVIDER)
 }
 
-/// How nodes get to the registry.
+/// The way in which nodes access the registry.
 enum Way {
-    /// They mount it.
+    /// The agents mount this SMB share.
     Share(Share),
-    /// It is mounted there as it is here: the file's path.
+    /// The directory is already mounted at the same path on the CLI host and the machines. Holds the path of the
+    /// registry file.
     Path(PathBuf),
 }
 
-/// What is configured, and opened.
+/// The SSH provider: its configuration and clients.
 pub struct Machines {
-    /// Those that may be used.
+    /// SSH destinations from the configuration.
     configured: Vec<String>,
     engine: Engine,
     way: Way,
-    /// Of a share that may have no directory yet.
+    /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
     door: Option<WebDav>,
     store: Store,
     http: Http,
@@ -64,10 +65,10 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Opens all that is configured; nobody is asked anything yet.
+    /// Loads the configuration and creates the clients, without contacting any machine.
     ///
     /// # Errors
-    /// [`Failure`] naming what is not configured, and how it is.
+    /// Returns a [`Failure`] that names the missing or invalid setting and how to set it.
     pub(crate) fn open(named: Option<&Path>, env: &Environment) -> Result<Self, Failure> {
         let path = find(named, env).file()?;
         let config = Config::load(&path, env)?;
@@ -103,7 +104,7 @@ impl Machines {
         })
     }
 
-    /// The registry; of a share whose directory is not there yet, an empty one.
+    /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
     fn registry(&self) -> Result<Registry, Failure> {
         match self.door.as_ref().map(|door| door.list("")) {
             Some(Err(err)) if err.kind == Kind::NotFound => Ok(forest_core::registry::Document::empty()),
@@ -115,7 +116,7 @@ impl Machines {
     fn make_directories(&self) -> Result<(), Failure> {
         let Some(door) = &self.door else { return Ok(()) };
         dirs::make(door).map_err(|err| failed(&err))?;
-        // Nothing is put onto a server that would lose it.
+        // Check conformance first, so that nothing is stored on a server that could lose updates.
         door.prove().map_err(|err| failed(&err))?;
         match door.mkdir(secrets::DIR) {
             Err(err) if err.kind != Kind::Exists => Err(failed(&err)),

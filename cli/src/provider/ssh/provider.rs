@@ -1,4 +1,4 @@
-//! What forests ask of machines that somebody has.
+//! The `Provider` implementation for existing machines reached over SSH.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -37,14 +37,14 @@ use crate::store::Store;
 use crate::ui::progress::Progress;
 use crate::ui::{Ui, counted, note};
 
-/// What was looked into before nodes are made.
+/// Results of the preflight checks.
 pub(crate) struct Prepared {
     supplies: Supplies,
-    /// Machines of nobody yet.
+    /// Selected machines that host no node yet.
     free: Vec<Machine>,
 }
 
-/// Programs that nodes are to go over to: all of them, and those that were named.
+/// The binaries of an upgrade: the complete set, and those that the operator specified.
 pub(crate) struct Newer {
     supplies: Supplies,
     orders: Vec<(&'static str, Shelved)>,
@@ -63,7 +63,7 @@ impl Ledger for Machines {
         self.store.forget_secrets(forest)
     }
 
-    /// Programs lie on the machines.
+    /// Does nothing, because binaries are stored on the machines and not on the share.
     fn sweep(&self, _: &Registry, _: &ForestId, _: &[Shelved]) {}
 }
 
@@ -92,12 +92,12 @@ impl Provider for Machines {
         format!("what was installed for {forest} goes on running")
     }
 
-    /// Its machines may have been named by it.
+    /// Returns the command as typed, because it may specify the machines.
     fn resume(typed: String, _: &str) -> String {
         typed
     }
 
-    /// Any laptop may work on it: what each does is told by the record.
+    /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
     fn hold(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
         if is_new {
             self.make_directories()?;
@@ -105,7 +105,8 @@ impl Provider for Machines {
         Ok(None)
     }
 
-    /// What this laptop knows goes before what nodes say of themselves, by which they are only asked how they are.
+    /// Locates nodes. The local inventory takes precedence over self-reported addresses, which are used only for health
+    /// queries.
     async fn locate(&self, registry: &Registry, plan: &Plan) -> Located {
         let (kept, entries) = (self.known.of(plan).machines, registry.entries(&plan.id));
         let (mut targets, mut absent) = (Vec::new(), Vec::new());
@@ -168,7 +169,7 @@ impl Provider for Machines {
         named: &args::Programs,
         downloader: ServerDownloader<'_>,
     ) -> Result<Prepared, Failure> {
-        // A planting that was cut short goes on with the machines that it has.
+        // An interrupted `plant` resumes with the machines that it already has.
         let begun = if plan.is_none() { find_plan(registry, forest) } else { None };
         let new = if begun.is_some() { 0 } else { more };
         let (free, architecture) = self.choose(plan.or(begun.as_ref()), new, named).await?;
@@ -242,7 +243,7 @@ impl Provider for Machines {
             );
             return Err(Failure::new(Reason::NotSupported, message));
         }
-        // Before anything is done there.
+        // Save the inventory before changing any machine.
         self.known.keep(plan, &kept)?;
         if !brought.values.is_empty() {
             self.store.put_variables(&plan.id, &brought.values)?;
@@ -265,7 +266,7 @@ impl Provider for Machines {
         installed
     }
 
-    /// Those that do not answer are installed again, which starts them.
+    /// Returns the unreachable nodes. They are then reinstalled, which starts them.
     async fn repair(&self, forest: &ForestId, _: &args::Programs, _: &Ui) -> Result<Vec<NodeId>, Failure> {
         let registry = self.registry()?;
         let plan = Plan::live(&registry, forest)?;
@@ -273,7 +274,8 @@ impl Provider for Machines {
         Ok(silent.into_iter().map(|target| target.node).collect())
     }
 
-    /// One that is not reached has a tombstone, and runs no engine when it comes back.
+    /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
+    /// engine if it returns.
     async fn destroy(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
         let mut kept = self.known.of(plan);
         let Some(machine) = kept.machines.remove(node.as_str()) else { return Ok(()) };
@@ -284,7 +286,8 @@ impl Provider for Machines {
         self.known.keep(plan, &kept)
     }
 
-    /// A node whose machine this laptop does not know would go on there, and nobody would know of it any more.
+    /// Uninstalls all nodes. A node that is missing from the local inventory fails unless forced, because it would keep
+    /// running untracked.
     async fn fell(
         &self,
         registry: &Registry,
@@ -403,7 +406,7 @@ impl Machines {
         Ok(programs)
     }
 
-    /// The machine of a node, as this laptop knows it.
+    /// Looks up a node's machine in the local inventory.
     fn machine(&self, plan: &Plan, is_it: impl Fn(&(String, Machine)) -> bool) -> Result<Machine, Failure> {
         let found = self.known.of(plan).machines.into_iter().find(is_it);
         found.map(|(_, machine)| machine).ok_or_else(|| {

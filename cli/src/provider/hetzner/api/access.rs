@@ -1,5 +1,5 @@
-//! Where the API is and what opens it: HCLOUD_ENDPOINT and HCLOUD_TOKEN as in Hetzner's own command line tool,
-//! else the configuration, else HETZNER_API_TOKEN.
+//! Resolves the API endpoint and token. `HCLOUD_ENDPOINT` and `HCLOUD_TOKEN` work as in Hetzner's `hcloud` CLI. The
+//! token falls back to the configuration and then to `HETZNER_API_TOKEN`.
 
 use std::time::Duration;
 
@@ -11,28 +11,30 @@ use super::transport::Timing;
 use crate::environment::Environment;
 use crate::failure::Failure;
 
-/// The API of everybody.
+/// Default endpoint of the Cloud API.
 const ENDPOINT: &str = "https://api.hetzner.cloud/v1";
-/// The one for Storage Boxes, by the same token.
+/// Default endpoint of the Storage Box API, which accepts the same token.
 const STORAGE: &str = "https://api.hetzner.com/v1";
 
-/// The API's address and the key to it.
+/// An API endpoint and its token.
 #[derive(Debug, Clone)]
 pub struct Access {
-    /// Without a slash at its end.
+    /// Base URL without a trailing slash.
     pub(super) endpoint: String,
-    /// Is the endpoint on this machine?
+    /// Whether the endpoint is a loopback address.
     pub(super) loopback: bool,
-    /// Is it spoken to without TLS?
+    /// Whether the endpoint uses HTTP without TLS.
     pub(super) plain: bool,
     pub(super) token: Secret,
 }
 
 impl Access {
-    /// What the environment says, else `configured`, the token of the configuration.
+    /// Resolves the Cloud API's endpoint and token from the environment and `configured`, the token in the
+    /// configuration.
     ///
     /// # Errors
-    /// [`Failure`] where there is no token, it cannot be one, or the endpoint would send it in the clear.
+    /// Returns a [`Failure`] if the token is missing or malformed, or if the endpoint is invalid or would receive the
+    /// token unencrypted.
     pub fn find(env: &Environment, configured: Option<Secret>) -> Result<Self, Failure> {
         let of_env = |name| env.get(name).map(|token| Secret::from(token.trim()));
         let token = of_env("HCLOUD_TOKEN").or(configured).or_else(|| of_env("HETZNER_API_TOKEN"));
@@ -44,13 +46,13 @@ impl Access {
         Self::new(env.get("HCLOUD_ENDPOINT").unwrap_or(ENDPOINT), token)
     }
 
-    /// The same for Storage Boxes, at HETZNER_ENDPOINT where that is set.
+    /// Resolves the Storage Box API's endpoint and token. `HETZNER_ENDPOINT` overrides the endpoint.
     pub fn storage(env: &Environment, configured: Option<Secret>) -> Result<Self, Failure> {
         let token = Self::find(env, configured)?.token;
         Self::at("HETZNER_ENDPOINT", env.get("HETZNER_ENDPOINT").unwrap_or(STORAGE), STORAGE, token)
     }
 
-    /// The API at `endpoint`.
+    /// Validates an explicit Cloud API endpoint and token.
     pub fn new(endpoint: &str, token: Secret) -> Result<Self, Failure> {
         Self::at("HCLOUD_ENDPOINT", endpoint, ENDPOINT, token)
     }
@@ -62,7 +64,7 @@ impl Access {
         };
         let url = Url::parse(endpoint).map_err(|_| refused("is no URL"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
-            // Not shown: whatever stands there may be a secret.
+            // The URL is not displayed because these parts may contain a secret.
             let message = format!("{variable} holds more than scheme, host and path: leave the rest out");
             return Err(Failure::new(Reason::ConfigInvalid, message));
         }
@@ -87,7 +89,8 @@ impl Access {
     }
 }
 
-/// How long things take, with what HCLOUD_POLL_INTERVAL says, as in Hetzner's own command line tool: `500ms`, `2s`.
+/// Returns the client's timing, scaled by `HCLOUD_POLL_INTERVAL`. The format is that of the `hcloud` CLI, such as
+/// `500ms` or `2s`.
 pub fn timing(env: &Environment) -> Result<Timing, Failure> {
     let Some(text) = env.get("HCLOUD_POLL_INTERVAL") else {
         return Ok(Timing::default());
@@ -105,7 +108,7 @@ pub fn timing(env: &Environment) -> Result<Timing, Failure> {
     })
 }
 
-/// Can it stand in a header?
+/// Returns whether the token is valid in an HTTP header.
 fn is_token(token: &Secret) -> bool {
     let text = token.expose();
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_goes_before_the_configuration() {
+    fn token_precedence_is_hcloud_token_then_config_then_hetzner_api_token() {
         let both = find([("HCLOUD_TOKEN", "env"), ("X", "")], Some("file")).unwrap();
         assert_eq!((both.endpoint.as_str(), both.token.expose()), (ENDPOINT, "env"));
         let file = find([("HCLOUD_TOKEN", ""), ("HCLOUD_ENDPOINT", "http://127.0.0.1:9/v1/")], Some("file"));
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_goes_nowhere_in_the_clear_and_is_never_shown() {
+    fn token_is_never_sent_unencrypted_or_displayed() {
         for endpoint in
             ["http://api.hetzner.cloud/v1", "ftp://127.0.0.1", "nonsense", "https://me:s3cret@x/v1"]
         {

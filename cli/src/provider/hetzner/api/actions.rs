@@ -1,4 +1,4 @@
-//! Waiting for actions: all of them by one request, and the longer it takes the seldomer.
+//! Waits for asynchronous API actions. They are polled in batches, at an interval that grows with the elapsed time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use super::calls::Hetzner;
 use super::error::{ApiError, Code};
 use super::wire::{Action, ActionStatus};
 
-/// So many are asked for by one request.
+/// Maximum number of actions per poll request.
 const TOGETHER: usize = 25;
 
 impl Action {
-    /// What went wrong, once it has ended so.
+    /// Returns the error if the action has failed.
     pub fn failure(&self) -> Option<ApiError> {
         (self.status == ActionStatus::Error).then(|| {
             let (code, message) = match &self.error {
@@ -26,10 +26,10 @@ impl Action {
 }
 
 impl Hetzner {
-    /// Waits until all of the actions have ended, well or badly; for at most `limit`. How each ended, by number.
+    /// Waits up to `limit` for all actions to succeed or fail. Returns their final states by ID.
     ///
     /// # Errors
-    /// [`ApiError`] where they cannot be asked for, or do not end in time.
+    /// Returns an [`ApiError`] if polling fails or the actions do not finish in time.
     pub async fn ended(
         &self,
         actions: impl IntoIterator<Item = Action>,

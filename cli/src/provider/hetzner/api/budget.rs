@@ -1,20 +1,21 @@
-//! The rate budget: a project has so many requests an hour, which come back one by one. Pure.
+//! Client-side rate limiting. A project has an hourly request quota that refills one request at a time. The module is
+//! pure.
 
 use std::time::{Duration, Instant};
 
 use reqwest::header::HeaderMap;
 
-/// What is left of it, as the last answer said; nothing is known before the first.
+/// The quota as reported by the latest response. It is unknown before the first response.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Budget {
     limit: u32,
     remaining: u32,
-    /// When the last of the reserved requests goes out.
+    /// Send time of the most recently scheduled request.
     last: Option<Instant>,
 }
 
 impl Budget {
-    /// Takes up what the headers of an answer say.
+    /// Updates the quota from a response's rate limit headers.
     pub(super) fn note(&mut self, headers: &HeaderMap) {
         let number = |name| headers.get(name)?.to_str().ok()?.trim().parse().ok();
         if let (Some(limit), Some(remaining)) = (number("ratelimit-limit"), number("ratelimit-remaining")) {
@@ -22,8 +23,8 @@ impl Budget {
         }
     }
 
-    /// How long the next request waits. While there is plenty: not at all. When less than a twentieth is left,
-    /// requests go out only as fast as they come back, so that other programs of the project find some too.
+    /// Returns the delay before the next request. There is none while more than 5% of the quota remains. Below that,
+    /// requests are paced at the refill rate to leave quota for the project's other clients.
     pub(super) fn reserve(&mut self, now: Instant) -> Duration {
         if self.limit == 0 || self.remaining > self.limit / 20 {
             return Duration::ZERO;
@@ -45,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nearly_empty_budget_is_spent_as_fast_as_it_fills() {
+    fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
         let (mut budget, now) = (Budget::default(), Instant::now());
         assert_eq!(budget.reserve(now), Duration::ZERO, "nothing is known");
         budget.note(&headers("3600", "3599"));

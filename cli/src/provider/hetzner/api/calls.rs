@@ -1,4 +1,4 @@
-//! The calls: one small function each. What is gone already is no failure of a deletion.
+//! The Cloud API's endpoints, one function each. Deleting a resource that is already gone succeeds.
 
 use reqwest::Method;
 use serde::Deserialize;
@@ -13,18 +13,18 @@ use super::wire::{
 };
 use crate::failure::Failure;
 
-/// So many things a page, the most there are.
+/// Page size, the maximum that the API allows.
 const PER_PAGE: &str = "50";
-/// A listing with more pages does not end.
+/// Page limit that guards against endless pagination.
 const MAX_PAGES: usize = 400;
 
 pub struct Hetzner {
     pub(super) transport: Transport,
-    /// Where actions are asked for.
+    /// Path from which actions are polled.
     pub(super) actions: &'static str,
 }
 
-/// A server that is being made.
+/// Response to a request to create a server.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Created {
     pub server: Server,
@@ -34,24 +34,24 @@ pub struct Created {
 }
 
 impl Created {
-    /// What is to be waited for.
+    /// Returns the actions that must finish before the server is ready.
     pub fn actions(&self) -> impl Iterator<Item = &Action> {
         std::iter::once(&self.action).chain(self.next_actions.iter().flatten())
     }
 }
 
-/// A selector of everything with these labels.
+/// Builds a label selector that requires all of these labels.
 pub fn selector(labels: &[(&str, &str)]) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
 impl Hetzner {
-    /// A client of the API that `access` opens; the TLS provider has to be installed.
+    /// Creates a client. The TLS provider must already be installed.
     pub fn new(access: Access, timing: Timing) -> Result<Self, Failure> {
         Ok(Self { transport: Transport::new(access, timing)?, actions: "actions" })
     }
 
-    /// The servers with these labels; all, where none are named.
+    /// Lists the servers that match the label selector. An empty selector matches all servers.
     pub async fn servers(&self, selector: &str) -> Result<Vec<Server>, ApiError> {
         match selector {
             "" => self.list("servers", &[]).await,
@@ -59,26 +59,26 @@ impl Hetzner {
         }
     }
 
-    /// The server with this name.
+    /// Returns the server with this name, if it exists.
     pub async fn server_named(&self, name: &str) -> Result<Option<Server>, ApiError> {
         Ok(self.list("servers", &[("name", name)]).await?.into_iter().next())
     }
 
-    /// Makes a server.
+    /// Creates a server.
     ///
     /// # Errors
-    /// [`ApiError`]; the server may have been made where no answer came.
+    /// Returns an [`ApiError`] if the request fails. If no response arrived, the server may have been created anyway.
     pub async fn create_server(&self, new: &NewServer) -> Result<Created, ApiError> {
         self.post("/servers", json!(new)).await
     }
 
-    /// Gives a server power.
+    /// Powers a server on.
     pub async fn power_on(&self, server: u64) -> Result<Action, ApiError> {
         let answer: One = self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
         Ok(answer.action)
     }
 
-    /// Gives a server these labels in place of those that it has.
+    /// Replaces a server's labels.
     pub async fn set_labels(&self, server: u64, labels: &Labels) -> Result<(), ApiError> {
         let ask = Ask {
             body: Some(json!({"labels": labels})),
@@ -87,35 +87,35 @@ impl Hetzner {
         self.transport.call(&ask).await.map(drop)
     }
 
-    /// Deletes a server; no action where it is gone already.
+    /// Deletes a server. Returns `None` if it is already gone.
     pub async fn delete_server(&self, server: u64) -> Result<Option<Action>, ApiError> {
         let answer: Option<One> = self.delete(format!("/servers/{server}")).await?;
         Ok(answer.map(|answer| answer.action))
     }
 
-    /// All types of servers, with their prices.
+    /// Lists all server types with their prices.
     pub async fn server_types(&self) -> Result<Vec<ServerType>, ApiError> {
         self.list("server_types", &[]).await
     }
 
-    /// All locations.
+    /// Lists all locations.
     pub async fn locations(&self) -> Result<Vec<Location>, ApiError> {
         self.list("locations", &[]).await
     }
 
-    /// The system images of this name, one for each architecture.
+    /// Lists the system images with this name, one per architecture.
     pub async fn images(&self, name: &str) -> Result<Vec<Image>, ApiError> {
         self.list("images", &[("name", name), ("include_deprecated", "true")]).await
     }
 
-    /// In which money prices are.
+    /// Returns the currency of the project's prices.
     pub async fn currency(&self) -> Result<String, ApiError> {
         let answer = self.transport.call(&Ask::new(Method::GET, "/pricing")).await?;
         let currency = answer.pointer("/pricing/currency").and_then(Value::as_str);
         Ok(currency.unwrap_or("EUR").to_owned())
     }
 
-    /// All public keys.
+    /// Lists all SSH public keys.
     pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, ApiError> {
         self.list("ssh_keys", &[]).await
     }
@@ -136,12 +136,12 @@ impl Hetzner {
         self.delete::<Value>(format!("/ssh_keys/{key}")).await.map(drop)
     }
 
-    /// The firewalls with these labels.
+    /// Lists the firewalls that match the label selector.
     pub async fn firewalls(&self, selector: &str) -> Result<Vec<Firewall>, ApiError> {
         self.list("firewalls", &[("label_selector", selector)]).await
     }
 
-    /// Makes a firewall before all servers that `before` selects, those that are still to come among them.
+    /// Creates a firewall that applies to all current and future servers that match the selector `before`.
     pub async fn create_firewall(
         &self,
         name: &str,
@@ -153,13 +153,14 @@ impl Hetzner {
         self.post_for("/firewalls", body, "firewall").await
     }
 
-    /// Gives a firewall these rules in place of those that it has.
+    /// Replaces a firewall's rules.
     pub async fn set_rules(&self, firewall: u64, rules: &[Rule]) -> Result<Vec<Action>, ApiError> {
         let path = format!("/firewalls/{firewall}/actions/set_rules");
         self.post_for(path, json!({"rules": rules}), "actions").await
     }
 
-    /// Takes a firewall away from the servers that `before` selects; what is gone already is no failure.
+    /// Detaches a firewall from the servers that match the selector `before`. Succeeds if it is already detached or
+    /// gone.
     pub async fn detach_firewall(&self, firewall: u64, before: &str) -> Result<Vec<Action>, ApiError> {
         let path = format!("/firewalls/{firewall}/actions/remove_from_resources");
         let body = json!({"remove_from": [by_label(before)]});
@@ -169,17 +170,17 @@ impl Hetzner {
         }
     }
 
-    /// Deletes a firewall, which has to stand before nothing.
+    /// Deletes a firewall, which must be detached first.
     pub async fn delete_firewall(&self, firewall: u64) -> Result<(), ApiError> {
         self.delete::<Value>(format!("/firewalls/{firewall}")).await.map(drop)
     }
 
-    /// The placement groups with these labels.
+    /// Lists the placement groups that match the label selector.
     pub async fn placement_groups(&self, selector: &str) -> Result<Vec<PlacementGroup>, ApiError> {
         self.list("placement_groups", &[("label_selector", selector)]).await
     }
 
-    /// Makes a group whose servers stand on different hosts.
+    /// Creates a spread placement group, whose servers run on different physical hosts.
     pub async fn create_placement_group(
         &self,
         name: &str,
@@ -194,7 +195,8 @@ impl Hetzner {
         self.delete::<Value>(format!("/placement_groups/{group}")).await.map(drop)
     }
 
-    /// All pages of a listing; `kind` is its path, whose last part is the key of its answers.
+    /// Fetches all pages of a listing. `kind` is the path, and its last segment is the key of the items in each
+    /// response.
     pub(super) async fn list<T: DeserializeOwned>(
         &self,
         kind: &str,
@@ -224,7 +226,8 @@ impl Hetzner {
         self.read(&ask, answer)
     }
 
-    /// The same where a second call would make a second thing: for what has no name of its own.
+    /// Sends a POST that is not safe to repeat, because the resource has no unique name and a retry could create a
+    /// duplicate.
     pub(super) async fn post_once<T: DeserializeOwned>(
         &self,
         path: impl Into<String>,
@@ -235,7 +238,7 @@ impl Hetzner {
         self.read(&ask, answer)
     }
 
-    /// The part `key` of the answer.
+    /// Sends a POST and returns the field `key` of the response.
     pub(super) async fn post_for<T: DeserializeOwned>(
         &self,
         path: impl Into<String>,
@@ -247,7 +250,7 @@ impl Hetzner {
         self.take(&ask, &mut answer, key)
     }
 
-    /// `None` where it is gone, or the answer says nothing.
+    /// Sends a DELETE. Returns `None` if the resource is already gone or the response is empty.
     pub(super) async fn delete<T: DeserializeOwned>(&self, path: String) -> Result<Option<T>, ApiError> {
         let ask = Ask::new(Method::DELETE, path);
         match self.transport.call(&ask).await {
@@ -282,7 +285,7 @@ fn by_label(selector: &str) -> Value {
     json!({"type": "label_selector", "label_selector": {"selector": selector}})
 }
 
-/// The firewall, or what it stands before, is not there.
+/// Returns whether the error means that the firewall or its attachment no longer exists.
 fn is_gone(err: &ApiError) -> bool {
     match err.code() {
         Some(Code::NotFound) => true,

@@ -1,4 +1,4 @@
-//! What can go wrong with a call, and what a person can do about it.
+//! API errors, and their mapping to reason codes and remedies.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,36 +10,36 @@ use serde_json::Value;
 use super::transport::Call;
 use crate::failure::Failure;
 
-/// The API's own word for what is wrong.
+/// An error code returned by the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Code {
-    /// The token is not known.
+    /// The token is invalid.
     Unauthorized,
-    /// The token may not do this.
+    /// The token lacks permission for the request.
     Forbidden,
-    /// The project has used up its requests.
+    /// The project has exceeded its rate limit.
     RateLimit,
-    /// The project may not have more.
+    /// The project has reached a resource limit.
     Limit,
-    /// No such machine is to be had here now.
+    /// The server type is currently unavailable in this location.
     Unavailable,
-    /// The name, or what has to be unique, is there already.
+    /// The name or another unique field is already in use.
     Uniqueness,
-    /// Another action works on it.
+    /// Another action is running on the resource.
     Locked,
-    /// It has changed meanwhile.
+    /// The resource changed during the request.
     Conflict,
-    /// The API's own time was up.
+    /// The request timed out inside the API.
     Timeout,
-    /// The API's own back end did not answer.
+    /// The API's backend did not respond.
     BadGateway,
-    /// It is not there.
+    /// The resource does not exist.
     NotFound,
-    /// Something uses it still.
+    /// The resource is still in use.
     InUse,
-    /// It is protected against this.
+    /// The resource is protected against this operation.
     Protected,
-    /// Another one.
+    /// Any other code.
     Other(String),
 }
 
@@ -63,7 +63,7 @@ impl Code {
         }
     }
 
-    /// What an answer without a word of the API's means.
+    /// Derives a code from the HTTP status, for responses without an API error body.
     fn of_status(status: u16) -> Self {
         match status {
             401 => Self::Unauthorized,
@@ -94,58 +94,58 @@ impl Code {
     }
 }
 
-/// Why there was no answer.
+/// Reason why no response arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Silence {
-    /// No connection came about: refused, not resolved, no trust in its certificate.
+    /// No connection was established: it was refused, the name did not resolve, or the certificate was not trusted.
     NoConnection,
-    /// The time was up, or the connection was lost: the call may have had its effect.
+    /// The request timed out or the connection was lost. The request may have taken effect.
     Lost,
 }
 
-/// A failed call.
+/// A failed API request or action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The API says no.
+    /// The API rejected the request.
     #[error("{call} is refused: {message}")]
     Refused {
         call: Call,
         status: u16,
-        /// The API's word.
+        /// The API's error code.
         code: Code,
         message: String,
     },
-    /// Nobody answers.
+    /// No response arrived.
     #[error("{call} is not answered: {why}")]
     Silent { call: Call, silence: Silence, why: String },
-    /// The answer is none of this API.
+    /// The response is not valid for this API.
     #[error("{call} is answered with what is no answer of this API: {why}")]
     Strange {
         call: Call,
-        /// What is wrong with it.
+        /// Description of the problem.
         why: String,
     },
-    /// An action was begun and ended badly.
+    /// An action started and then failed.
     #[error("the action {command} failed: {message}")]
     Action {
-        /// Which action.
+        /// Name of the action.
         command: String,
-        /// The API's word.
+        /// The API's error code.
         code: Code,
         message: String,
     },
-    /// Actions do not end.
+    /// Actions did not finish in time.
     #[error("not done after {} s: {commands}", .waited.as_secs())]
     Slow {
-        /// Which actions.
+        /// Comma-separated names of the unfinished actions.
         commands: String,
-        /// How long they were waited for.
+        /// The timeout that expired.
         waited: Duration,
     },
 }
 
 impl ApiError {
-    /// What the API refused with.
+    /// Returns the API's error code, if there is one.
     pub fn code(&self) -> Option<&Code> {
         match self {
             Self::Refused { code, .. } | Self::Action { code, .. } => Some(code),
@@ -153,12 +153,12 @@ impl ApiError {
         }
     }
 
-    /// Is it refused with this word?
+    /// Returns whether the error has this API error code.
     pub fn is(&self, code: &Code) -> bool {
         self.code() == Some(code)
     }
 
-    /// May the same call succeed a little later?
+    /// Returns whether the error is transient, so that a retry may succeed.
     pub(super) fn passes(&self) -> bool {
         match self {
             Self::Refused { code, .. } => {
@@ -169,7 +169,7 @@ impl ApiError {
         }
     }
 
-    /// The same where certainly nothing was done.
+    /// Returns whether the error is transient and the request certainly had no effect.
     pub(super) fn passes_without_effect(&self) -> bool {
         matches!(self.code(), Some(Code::Conflict | Code::RateLimit))
     }
@@ -184,7 +184,7 @@ impl ApiError {
         }
     }
 
-    /// What the body of an answer with an error says.
+    /// Parses the body of an error response.
     pub(super) fn refused(call: Call, status: u16, body: &[u8]) -> Self {
         let told: Option<Body> = serde_json::from_slice(body).ok();
         let (code, message) = match told {
@@ -210,7 +210,7 @@ struct Body {
     error: Told,
 }
 
-/// An error in the API's words.
+/// The error object in an API response.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub(super) struct Told {
     pub(super) code: String,
@@ -221,7 +221,7 @@ pub(super) struct Told {
 }
 
 impl Told {
-    /// Message and code, with the fields that are not accepted.
+    /// Formats the message, the code and the names of any rejected fields.
     pub(super) fn sentence(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
         let names = fields.into_iter().flatten().filter_map(|field| field.get("name")?.as_str());
@@ -234,7 +234,7 @@ impl Told {
     }
 }
 
-/// A text of the API's on one line of bounded length.
+/// Reduces text from the API to one line of at most 300 characters.
 fn plain(text: &str) -> String {
     let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(300).collect();
     line.trim().to_owned()
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_tried_again_and_nothing_else() {
+    fn only_transient_errors_are_retryable() {
         for (code, passes, reason) in [
             ("conflict", true, Reason::HetznerLocked),
             ("rate_limit_exceeded", true, Reason::HetznerRateLimit),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_names_call_cause_fields_and_remedy() {
+    fn error_message_names_request_cause_fields_and_remedy() {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"}]}}}"#;
         assert_eq!(
             Failure::from(refused(422, body)).message,

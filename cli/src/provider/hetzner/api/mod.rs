@@ -1,13 +1,13 @@
-//! Hetzner Cloud: a thin client of its API, no more than morpheus needs of it.
+//! A thin client for the parts of the Hetzner Cloud API that morpheus uses.
 //!
-//! - [`access`] finds the token and the endpoints, [`wire`] is what is asked and answered, [`calls`] the calls; those about
-//!   Storage Boxes, which another host answers, are [`storage`]'s and [`subaccounts`]'.
-//! - `transport` makes one call, with everything that every call needs: the token, a bound on time, size and
-//!   number, the rate budget, and the retries. Nothing else retries.
-//! - [`error`] says what failed under a reason code, and what a person can do.
+//! - [`access`] resolves the token and the endpoints.
+//! - [`wire`] has the request and response types, and [`calls`] has the requests.
+//! - [`storage`] and [`subaccounts`] cover Storage Boxes, which a different host serves.
+//! - `transport` adds the token, the limits, rate limiting and all retries to each request.
+//! - [`error`] maps failures to reason codes and remedies.
 //!
-//! It promises: an unknown word or a missing field of an answer is no failure; a call that may have had its effect
-//! is made again only where the API refuses a second of the same name; the token is in no error and no `Debug`.
+//! Unknown values and missing fields in a response are tolerated. A request that may have taken effect is retried only
+//! if the API would reject a duplicate by its name. The token never appears in an error or in `Debug` output.
 
 pub mod access;
 pub mod actions;

@@ -1,4 +1,5 @@
-//! Storage Boxes: the same token, and another host. Their actions are asked for there as well.
+//! Client for the Storage Box API. It uses the same token as the Cloud API but a different host, which also serves its
+//! actions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +21,10 @@ pub struct StorageBox {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
-    /// Its main account; none while it is being made.
+    /// Name of the main account. `None` while the box is being created.
     #[serde(default)]
     pub username: Option<String>,
-    /// Its host; none while it is being made.
+    /// Host name. `None` while the box is being created.
     #[serde(default)]
     pub server: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
@@ -38,23 +39,23 @@ pub struct StorageBox {
     pub location: Named,
 }
 
-/// Which of its doors are open. All are shut unless somebody opens them.
+/// Access settings of a Storage Box or subaccount. All are disabled by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Switches {
-    /// From outside the provider's own network.
+    /// Whether access from outside Hetzner's network is allowed.
     pub reachable_externally: bool,
-    /// SMB, by which nodes come.
+    /// Whether SMB, which nodes use, is enabled.
     pub samba_enabled: bool,
-    /// By which laptops come.
+    /// Whether WebDAV, which the CLI uses, is enabled.
     pub webdav_enabled: bool,
 }
 
 impl Switches {
-    /// What forests need.
+    /// The settings that forests require.
     pub const NEEDED: Self = Self { reachable_externally: true, samba_enabled: true, webdav_enabled: true };
 
-    /// Those that are off, as the provider's console calls them.
+    /// Returns the disabled settings, by their names in the Hetzner console.
     #[must_use]
     pub fn missing(self) -> Vec<&'static str> {
         let all = [
@@ -66,19 +67,19 @@ impl Switches {
     }
 }
 
-/// Against what it is protected.
+/// Protection settings of a Storage Box.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Protection {
-    /// Against being deleted.
+    /// Whether deletion protection is enabled.
     pub delete: bool,
 }
 
-/// A kind of Storage Box.
+/// A Storage Box type.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct BoxType {
     pub name: String,
-    /// In bytes.
+    /// Capacity in bytes.
     #[serde(default)]
     pub size: u64,
     #[serde(default, deserialize_with = "or_default")]
@@ -93,7 +94,7 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// One to be made.
+/// Parameters for creating a Storage Box.
 #[derive(Debug, Clone)]
 pub struct NewBox {
     pub name: String,
@@ -108,34 +109,34 @@ pub(super) struct Begun {
     pub(super) action: Action,
 }
 
-/// The client.
+/// Client for the Storage Box API.
 pub struct Storage(pub(super) Hetzner);
 
 impl Storage {
-    /// A client of the API that `access` opens; the TLS provider has to be installed.
+    /// Creates a client. The TLS provider must already be installed.
     pub fn new(access: Access, timing: Timing) -> Result<Self, Failure> {
         Ok(Self(Hetzner { actions: "storage_boxes/actions", ..Hetzner::new(access, timing)? }))
     }
 
-    /// Between two looks at what takes time.
+    /// Returns the interval for polling slow operations.
     pub fn pause(&self) -> Duration {
         self.0.transport.timing.poll
     }
 
-    /// All there are in the project.
+    /// Lists all Storage Boxes in the project.
     pub async fn boxes(&self) -> Result<Vec<StorageBox>, ApiError> {
         self.0.list("storage_boxes", &[]).await
     }
 
-    /// All kinds, with their prices.
+    /// Lists all Storage Box types with their prices.
     pub async fn types(&self) -> Result<Vec<BoxType>, ApiError> {
         self.0.list("storage_box_types", &[]).await
     }
 
-    /// Orders one, with the doors open that forests need. It costs from now on.
+    /// Orders a Storage Box with the access settings that forests require. Billing starts immediately.
     ///
     /// # Errors
-    /// [`ApiError`]; the box may have been made where no answer came.
+    /// Returns an [`ApiError`] if the request fails. If no response arrived, the box may have been created anyway.
     pub async fn order(&self, new: &NewBox) -> Result<Action, ApiError> {
         let body = json!({
             "name": new.name,
@@ -148,12 +149,12 @@ impl Storage {
         self.0.post_once::<Begun>("/storage_boxes", body).await.map(|begun| begun.action)
     }
 
-    /// Opens the doors that forests need, and leaves the others as they are.
+    /// Enables the access settings that forests require, and leaves the others unchanged.
     pub async fn open(&self, storage_box: u64) -> Result<Action, ApiError> {
         self.act(storage_box, "update_access_settings", json!(Switches::NEEDED)).await
     }
 
-    /// Protects it against being deleted.
+    /// Enables deletion protection.
     pub async fn protect(&self, storage_box: u64) -> Result<Action, ApiError> {
         self.act(storage_box, "change_protection", json!({"delete": true})).await
     }
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_box_that_is_being_made_has_neither_user_nor_host_and_all_doors_shut() {
+    fn initializing_box_has_no_user_no_host_and_all_access_disabled() {
         let text = r#"{"id":7,"name":"m","username":null,"server":null,"labels":null,"access_settings":null,"status":"initializing"}"#;
         let found: StorageBox = serde_json::from_str(text).unwrap();
         assert_eq!((found.username, found.server), (None, None));

@@ -1,5 +1,4 @@
-//! Accounts of a Storage Box beside its main one. Each opens one of its directories, by a name, a host and a password of its
-//! own.
+//! Storage Box subaccounts. Each gives access to one directory and has its own user name, host name and password.
 
 use forest_core::secret::Secret;
 use jiff::Timestamp;
@@ -12,17 +11,17 @@ use super::storage::{Begun, Storage, Switches, or_default};
 use super::transport::Ask;
 use super::wire::{Action, Labels};
 
-/// One of them.
+/// A Storage Box subaccount.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Subaccount {
     pub id: u64,
-    /// Like `u1337-sub2`; none while it is being made.
+    /// User name, such as `u1337-sub2`. `None` while the account is being created.
     #[serde(default)]
     pub username: Option<String>,
-    /// Like `u1337-sub2.your-storagebox.de`; none while it is being made.
+    /// Host name, such as `u1337-sub2.your-storagebox.de`. `None` while the account is being created.
     #[serde(default)]
     pub server: Option<String>,
-    /// The directory that it opens, from the top of the box.
+    /// The directory that the account can access, relative to the root of the box.
     #[serde(default, deserialize_with = "or_default")]
     pub home_directory: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -34,22 +33,22 @@ pub struct Subaccount {
 }
 
 impl Subaccount {
-    /// The node that it was made for.
+    /// Returns the ID of the node that the account was created for, or an empty string if it is not a node account.
     pub fn node(&self) -> &str {
         self.labels.get("node").map_or("", String::as_str)
     }
 }
 
-/// One to be made.
+/// Parameters for creating a subaccount.
 #[derive(Debug, Clone)]
 pub struct NewSubaccount<'a> {
-    /// The provider makes the directory if it is missing.
+    /// The directory that the account can access. Hetzner creates it if it is missing.
     pub home_directory: &'a str,
-    /// For people who look into the console.
+    /// Description shown in the Hetzner console.
     pub description: String,
     pub password: &'a Secret,
     pub labels: Labels,
-    /// Which doors it may use.
+    /// The account's access settings.
     pub doors: Switches,
 }
 
@@ -65,17 +64,17 @@ struct Id {
 }
 
 impl Storage {
-    /// Those of a box that have these labels; an empty selector selects all.
+    /// Lists the subaccounts of a box that match the label selector. An empty selector matches all.
     pub async fn subaccounts(&self, storage_box: u64, selector: &str) -> Result<Vec<Subaccount>, ApiError> {
         let query = [("label_selector", selector)];
         let query = if selector.is_empty() { &[][..] } else { &query[..] };
         self.0.list(&format!("storage_boxes/{storage_box}/subaccounts"), query).await
     }
 
-    /// Makes one; its number, and what has to end before it can be used.
+    /// Creates a subaccount. Returns its ID and the action that must finish before it can be used.
     ///
     /// # Errors
-    /// [`ApiError`]; it may have been made where no answer came.
+    /// Returns an [`ApiError`] if the request fails. If no response arrived, the account may have been created anyway.
     pub async fn add_subaccount(
         &self,
         storage_box: u64,
@@ -93,14 +92,14 @@ impl Storage {
         Ok((subaccount.id, action))
     }
 
-    /// Opens the doors of one that laptops need.
+    /// Enables the access settings that the CLI requires on a subaccount.
     pub async fn open_subaccount(&self, storage_box: u64, subaccount: u64) -> Result<Action, ApiError> {
         let path =
             format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}/actions/update_access_settings");
         self.0.post_for(path, json!(Switches::NEEDED), "action").await
     }
 
-    /// Deletes one; no action where it is gone already.
+    /// Deletes a subaccount. Returns `None` if it is already gone.
     pub async fn remove_subaccount(
         &self,
         storage_box: u64,
@@ -110,7 +109,7 @@ impl Storage {
         Ok(self.0.delete::<Begun>(path).await?.map(|begun| begun.action))
     }
 
-    /// An answer about the accounts of a box that cannot be.
+    /// Builds the error for an invalid response about a box's subaccounts.
     pub fn strange(&self, storage_box: u64, why: &str) -> ApiError {
         let ask = Ask::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
         ApiError::Strange { call: self.0.transport.shown(&ask), why: why.to_owned() }
@@ -122,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_is_being_made_has_neither_name_nor_host() {
+    fn initializing_subaccount_has_no_user_and_no_host() {
         let text = r#"{"id":7,"username":null,"server":null,"home_directory":"morpheus","labels":null,"description":"x"}"#;
         let found: Subaccount = serde_json::from_str(text).unwrap();
         assert_eq!((found.username, found.server, found.home_directory.as_str()), (None, None, "morpheus"));

@@ -1,4 +1,4 @@
-//! One call of the API: the token, bounds on time, size and number, the rate budget, the retries.
+//! Sends API requests, with authentication, rate limiting, retries, and limits on time, response size and concurrency.
 
 use std::error::Error as _;
 use std::fmt;
@@ -17,23 +17,23 @@ use super::budget::Budget;
 use super::error::{ApiError, Code, Silence};
 use crate::failure::{Failure, chain};
 
-/// No answer is larger, in bytes.
+/// Maximum size of a response body, in bytes.
 const MAX_BODY: usize = 16 << 20;
-/// So many calls at once, no more: an account can be closed for what looks like an attack.
+/// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
 const AT_ONCE: usize = 6;
 
-/// How long things may take. Shorter ones are for tests.
+/// Timeouts and retry delays. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// One request with its answer.
+    /// Timeout for one request, including its response.
     pub request: Duration,
-    /// The first wait before a call is made again; each is twice as long as the last.
+    /// Delay before the first retry. It doubles with each further retry.
     pub wait: Duration,
-    /// The longest such wait.
+    /// Maximum delay between retries.
     pub longest_wait: Duration,
-    /// Between two looks at running actions, at least.
+    /// Minimum interval between polls of running actions.
     pub poll: Duration,
-    /// Between two tries of what is locked.
+    /// Delay between retries while a resource is locked.
     pub locked_wait: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// With another time between two looks, and all waits as much shorter or longer.
+    /// Returns the timing for a custom poll interval, with all retry delays scaled in proportion.
     pub fn of_poll(poll: Duration) -> Self {
         let standard = Self::default();
         let scale = poll.as_secs_f64() / standard.poll.as_secs_f64();
@@ -63,19 +63,20 @@ impl Timing {
         }
     }
 
-    /// Five more tries, and not by all clients at the same moment.
+    /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
     fn backoff(&self) -> ExponentialBackoff {
         let builder = ExponentialBuilder::new().with_min_delay(self.wait).with_max_delay(self.longest_wait);
         builder.with_max_times(5).with_jitter().build()
     }
 
-    /// An action holds a lock for seconds, seldom for a minute.
+    /// Returns the retry policy for a locked resource. An action usually holds its lock for seconds, and rarely for a
+    /// minute.
     fn locked(&self) -> ConstantBuilder {
         ConstantBuilder::new().with_delay(self.locked_wait).with_max_times(45)
     }
 }
 
-/// Which call: the method and the address, for messages.
+/// Method and URL of a request, for messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
     method: String,
@@ -96,7 +97,7 @@ impl fmt::Display for Call {
 
 pub(super) struct Ask<'a> {
     pub(super) method: Method,
-    /// With its slash at the beginning.
+    /// Path with a leading slash.
     pub(super) path: String,
     pub(super) query: Vec<(&'a str, String)>,
     pub(super) body: Option<Value>,
@@ -108,7 +109,7 @@ impl Ask<'_> {
     }
 }
 
-/// Makes calls.
+/// The HTTP client and its limits.
 pub(super) struct Transport {
     client: Client,
     access: Access,
@@ -122,10 +123,10 @@ impl Transport {
         let builder = Client::builder()
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
             .timeout(timing.request)
-            // A redirection could take the token elsewhere.
+            // A redirect could leak the token to another host.
             .redirect(redirect::Policy::none());
         let builder = if access.loopback { builder.no_proxy() } else { builder };
-        // Without TLS there is nobody to trust, and no need to read the system's certificates.
+        // Plain HTTP needs no trust roots, so skip loading the system's certificates.
         let builder = if access.plain { builder.tls_certs_only([]) } else { builder };
         let client = builder
             .build()
@@ -133,13 +134,13 @@ impl Transport {
         Ok(Self { client, access, timing, gate: Semaphore::new(AT_ONCE), budget: Mutex::default() })
     }
 
-    /// Makes the call, again where that may help; `Null` where the answer has no body.
+    /// Sends a request and retries transient failures. Returns `Null` if the response has no body.
     pub(super) async fn call(&self, ask: &Ask<'_>) -> Result<Value, ApiError> {
         let patiently = || (|| self.once(ask)).retry(Again(self.timing)).when(ApiError::passes).into_future();
         patiently.retry(self.timing.locked()).when(|err| err.is(&Code::Locked)).await
     }
 
-    /// Makes a call that would be carried out twice: again only where it certainly was not.
+    /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
     pub(super) async fn call_once(&self, ask: &Ask<'_>) -> Result<Value, ApiError> {
         let again = ApiError::passes_without_effect;
         let patiently = || (|| self.once(ask)).retry(Again(self.timing)).when(again).into_future();
@@ -150,7 +151,7 @@ impl Transport {
         let call = self.shown(ask);
         let url = Url::parse_with_params(&call.url, &ask.query)
             .map_err(|err| ApiError::Strange { call: call.clone(), why: err.to_string() })?;
-        // It is never closed.
+        // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.gate.acquire().await.ok();
         let pause = self.budget().reserve(Instant::now());
         tokio::time::sleep(pause).await;
@@ -184,13 +185,13 @@ impl Transport {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The call, for messages.
+    /// Describes the request for messages.
     pub(super) fn shown(&self, ask: &Ask<'_>) -> Call {
         Call::new(ask.method.as_str(), format!("{}{}", self.access.endpoint, ask.path))
     }
 }
 
-/// A fresh backoff for each series of tries.
+/// Builder that gives each series of retries a fresh backoff.
 #[derive(Debug, Clone, Copy)]
 struct Again(Timing);
 
@@ -209,7 +210,7 @@ fn silent(call: Call, err: &reqwest::Error, limit: Duration) -> ApiError {
     };
     let why = match err.is_timeout() {
         true => format!("no answer within {} s", limit.as_secs_f32()),
-        // What lies above the bottom repeats the address.
+        // Report only the root cause, because the outer errors repeat the URL.
         false => err.source().map_or_else(|| err.to_string(), deepest),
     };
     ApiError::Silent { call, silence, why }

@@ -1,5 +1,5 @@
-//! What the API answers and is asked, as far as morpheus uses it. Fields that are missing or null take their
-//! defaults, words that are not known here become `Unknown`; only what identifies a thing has to be there.
+//! The API's request and response types, limited to the fields that morpheus uses. Missing or null fields take their
+//! defaults, and unknown enum values map to a fallback variant. Only the fields that identify a resource are required.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::error::Told;
 
-/// Labels of a thing.
+/// Labels of a resource.
 pub type Labels = BTreeMap<String, String>;
 
-/// A null is the default, as if the field were missing.
+/// Deserializes null as the default value, like a missing field.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
@@ -21,7 +21,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D)
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Server {
     pub id: u64,
-    /// Its name, unique in the project.
+    /// Name, unique within the project.
     pub name: String,
     #[serde(default)]
     pub status: ServerStatus,
@@ -38,28 +38,28 @@ pub struct Server {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerStatus {
-    /// Being made.
+    /// The server is being created.
     Initializing,
     Starting,
-    /// Powered.
+    /// The server is powered on.
     Running,
     Stopping,
-    /// Without power.
+    /// The server is powered off.
     Off,
     Deleting,
-    /// Anything else.
+    /// Any other status.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// The addresses of a server.
+/// Public addresses of a server.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct PublicNet {
-    /// None where it has no IPv4.
+    /// The IPv4 address, if the server has one.
     #[serde(default)]
     pub ipv4: Option<Address>,
-    /// A network, of which the server takes the first address.
+    /// The IPv6 network. The server uses its first address.
     #[serde(default)]
     pub ipv6: Option<Address>,
 }
@@ -67,18 +67,18 @@ pub struct PublicNet {
 /// An address, or a network.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct Address {
-    /// As written.
+    /// The address or CIDR network, unparsed.
     #[serde(default, deserialize_with = "or_default")]
     pub ip: String,
 }
 
 impl Server {
-    /// The address at which the server is found: the first of its IPv6 network, else its IPv4.
+    /// Returns the server's address: the first in its IPv6 network, or else its IPv4 address.
     pub fn address(&self) -> Option<IpAddr> {
         self.address_v6().or(self.address_v4())
     }
 
-    /// The first of its IPv6 network.
+    /// Returns the first address in the server's IPv6 network.
     pub fn address_v6(&self) -> Option<IpAddr> {
         self.public_net.ipv6.as_ref().and_then(|net| first_host(&net.ip)).map(IpAddr::V6)
     }
@@ -88,69 +88,69 @@ impl Server {
     }
 }
 
-/// `2001:db8::/64` is given to a server as `2001:db8::1`.
+/// Returns the address that a server gets from its network, such as `2001:db8::1` for `2001:db8::/64`.
 fn first_host(network: &str) -> Option<Ipv6Addr> {
     let (address, _) = network.split_once('/').unwrap_or((network, ""));
     let address: Ipv6Addr = address.parse().ok()?;
     Some(if network.contains('/') { Ipv6Addr::from(u128::from(address) | 1) } else { address })
 }
 
-/// Something that has a name.
+/// A resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct Named {
     #[serde(default)]
     pub name: String,
 }
 
-/// Something that takes time.
+/// An asynchronous operation of the API.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Action {
     pub id: u64,
-    /// What is done.
+    /// Name of the operation.
     #[serde(default, deserialize_with = "or_default")]
     pub command: String,
     #[serde(default)]
     pub status: ActionStatus,
-    /// What went wrong.
+    /// The error, if the action failed.
     #[serde(default)]
     pub(super) error: Option<Told>,
 }
 
-/// How far an action is; an unknown word is taken for running.
+/// Status of an action. An unknown status is treated as running.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ActionStatus {
     Success,
     Error,
-    /// Not done yet.
+    /// The action has not finished.
     #[default]
     #[serde(other)]
     Running,
 }
 
-/// A kind of machine.
+/// A server type.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ServerType {
     pub name: String,
-    /// Virtual cores.
+    /// Number of virtual cores.
     #[serde(default)]
     pub cores: u32,
-    /// In GB.
+    /// Memory in GB.
     #[serde(default)]
     pub memory: f64,
-    /// In GB.
+    /// Disk size in GB.
     #[serde(default)]
     pub disk: f64,
     /// `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
-    /// What it costs, by location.
+    /// Prices by location.
     #[serde(default, deserialize_with = "or_default")]
     pub prices: Vec<TypePrice>,
-    /// Where it is to be had.
+    /// Locations that offer the type.
     #[serde(default, deserialize_with = "or_default")]
     pub locations: Vec<TypeLocation>,
-    /// Is it on its way out?
+    /// Deprecation notice, if the type is being retired.
     #[serde(default)]
     pub deprecation: Option<Deprecation>,
 }
@@ -179,44 +179,44 @@ pub struct Price {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct TypeLocation {
     pub name: String,
-    /// A hint at the stock, no more: what is said to be sold out was had, and the other way round.
+    /// Reported availability. It is only a hint: it has been observed to be wrong in both directions.
     #[serde(default)]
     pub available: Option<bool>,
-    /// Is it on its way out there?
+    /// Deprecation notice, if the type is being retired in this location.
     #[serde(default)]
     pub deprecation: Option<Deprecation>,
 }
 
-/// Something goes away.
+/// A deprecation notice.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Deprecation {
-    /// RFC 3339: from then on no new one is to be had.
+    /// RFC 3339 time after which the type can no longer be ordered.
     #[serde(default, deserialize_with = "or_default")]
     pub unavailable_after: String,
 }
 
-/// A place with machines.
+/// A data center location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Location {
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
     pub city: String,
-    /// Locations near each other share one.
+    /// Network zone, which nearby locations share.
     #[serde(default, deserialize_with = "or_default")]
     pub network_zone: String,
 }
 
-/// What a server is made from.
+/// An OS image.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Image {
     pub id: u64,
-    /// Its name; snapshots have none.
+    /// Name of the image. Snapshots have none.
     #[serde(default)]
     pub name: Option<String>,
     /// `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
-    /// RFC 3339, where it is on its way out.
+    /// RFC 3339 time of deprecation, if the image is deprecated.
     #[serde(default)]
     pub deprecated: Option<String>,
 }
@@ -227,7 +227,7 @@ pub struct SshKey {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
-    /// As in a `.pub` file.
+    /// The key in the format of a `.pub` file.
     #[serde(default, deserialize_with = "or_default")]
     pub public_key: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -237,62 +237,62 @@ pub struct SshKey {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Firewall {
     pub id: u64,
-    /// Its name, unique in the project.
+    /// Name, unique within the project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
     pub labels: Labels,
-    /// What it lets in.
+    /// Rules for the traffic that the firewall allows.
     #[serde(default, deserialize_with = "or_default")]
     pub rules: Vec<Rule>,
-    /// What it stands before.
+    /// Resources that the firewall applies to.
     #[serde(default, deserialize_with = "or_default")]
     pub applied_to: Vec<Applied>,
 }
 
-/// What a firewall lets in.
+/// A firewall rule that allows traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rule {
-    /// `in`
+    /// Traffic direction, always `in` in the rules that morpheus creates.
     pub direction: String,
-    /// `tcp`, `icmp`, …
+    /// Protocol, such as `tcp` or `icmp`.
     pub protocol: String,
-    /// A port, or a range; none for `icmp`.
+    /// A port or port range. `None` for `icmp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<String>,
-    /// Networks.
+    /// Allowed source networks, in CIDR notation.
     #[serde(default)]
     pub source_ips: Vec<String>,
-    /// For people.
+    /// Human-readable description.
     #[serde(default)]
     pub description: Option<String>,
 }
 
-/// What a firewall stands before.
+/// A target that a firewall applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Applied {
-    /// `label_selector`, `server`
+    /// Target type: `label_selector` or `server`.
     #[serde(default, rename = "type", deserialize_with = "or_default")]
     pub kind: String,
-    /// Which servers, by label.
+    /// The selector, if the type is `label_selector`.
     #[serde(default)]
     pub label_selector: Option<Selector>,
     #[serde(default)]
     pub server: Option<Value>,
 }
 
-/// Servers by label.
+/// A label selector for servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// `key=value`
+    /// Selector expression, such as `key=value`.
     pub selector: String,
 }
 
-/// Servers that stand on different hosts.
+/// A group of servers that run on different physical hosts.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct PlacementGroup {
     pub id: u64,
-    /// Its name, unique in the project.
+    /// Name, unique within the project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -301,27 +301,27 @@ pub struct PlacementGroup {
     pub servers: Vec<u64>,
 }
 
-/// A server to be made.
+/// Parameters for creating a server.
 #[derive(Debug, Clone, Serialize)]
 pub struct NewServer {
     pub name: String,
     pub server_type: String,
     pub location: String,
-    /// The number of its image.
+    /// ID of the image.
     pub image: u64,
-    /// Whose keys may log in, by number.
+    /// IDs of the SSH keys that may log in.
     pub ssh_keys: Vec<u64>,
-    /// What cloud-init is given.
+    /// User data for cloud-init.
     #[serde(serialize_with = "exposed")]
     pub user_data: Secret,
     pub labels: Labels,
-    /// The firewalls before it.
+    /// Firewalls to apply to the server.
     pub firewalls: Vec<FirewallRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_group: Option<u64>,
-    /// Which addresses it gets.
+    /// Public address families to enable.
     pub public_net: NewPublicNet,
-    /// At once.
+    /// Whether to power the server on as soon as it is created.
     pub start_after_create: bool,
 }
 
@@ -329,18 +329,18 @@ fn exposed<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Er
     serializer.serialize_str(secret.expose())
 }
 
-/// A firewall by its number.
+/// Reference to a firewall by its ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FirewallRef {
     pub firewall: u64,
 }
 
-/// Which addresses a new server gets.
+/// Public address families of a new server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct NewPublicNet {
-    /// Costs extra.
+    /// Whether to assign an IPv4 address, which costs extra.
     pub enable_ipv4: bool,
-    /// Free.
+    /// Whether to assign an IPv6 network, which is free.
     pub enable_ipv6: bool,
 }
 
@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_unknown_missing_or_null_is_no_failure() {
+    fn unknown_missing_and_null_fields_are_tolerated() {
         let text = r#"{"id":7,"name":"n","status":"dreaming","public_net":null,"labels":null,"datacenter":null,"new":[1]}"#;
         let server: Server = serde_json::from_str(text).unwrap();
         assert_eq!((server.status, server.address(), server.labels.len()), (ServerStatus::Unknown, None, 0));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_found_at_the_first_address_of_its_network() {
+    fn server_address_is_the_first_of_its_ipv6_network_or_else_ipv4() {
         let server = |net: &str| -> Server {
             serde_json::from_str(&format!(r#"{{"id":1,"name":"n","public_net":{net}}}"#)).unwrap()
         };

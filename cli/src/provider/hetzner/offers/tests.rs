@@ -54,7 +54,7 @@ fn found(wanted: &Machine, catalogue: &Catalogue) -> Vec<String> {
 }
 
 #[test]
-fn the_wished_place_first_with_all_types_then_its_neighbours() {
+fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
     let wanted = machine(Some("cx23"), &["cpx22"]);
     assert_eq!(found(&wanted, &catalogue()), ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]);
     assert_eq!(found(&machine(Some("cax11"), &["cx23"]), &catalogue()), ["cax11@fsn1 2"], "one architecture");
@@ -66,7 +66,7 @@ fn the_wished_place_first_with_all_types_then_its_neighbours() {
 }
 
 #[test]
-fn what_is_no_more_is_passed_over() {
+fn retired_types_are_skipped() {
     let mut catalogue = catalogue();
     let gone = Deprecation { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
     catalogue.types[1].locations[0].deprecation = Some(gone.clone());
@@ -79,7 +79,7 @@ fn what_is_no_more_is_passed_over() {
 }
 
 #[test]
-fn what_leads_nowhere_is_named() {
+fn error_names_the_config_value_that_matches_nothing() {
     let refusal = |wanted: &Machine| {
         let err = offers(wanted, &catalogue(), now()).unwrap_err();
         assert_eq!(err.reason, Reason::ConfigInvalid);

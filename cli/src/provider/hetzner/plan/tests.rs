@@ -1,5 +1,5 @@
-//! The plan against a project in memory: killed at any moment, several at once, stock that runs out, answers that
-//! are lost. In the end there is what was wanted, once, and nothing of anybody else was touched.
+//! Tests the plan against an in-memory project, with killed commands, concurrent commands, sold-out offers and lost
+//! responses. Each desired resource must end up existing exactly once, and unrelated resources must be untouched.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +23,12 @@ fn wish(nodes: usize) -> Wish {
     }
 }
 
-/// A project in memory.
+/// An in-memory Hetzner project.
 #[derive(Debug, Clone, Default)]
 struct Project {
     seen: Seen,
     stock: Vec<usize>,
-    /// Making the server on this offer fails after it has begun, so many times more.
+    /// Number of upcoming server creations, per offer, that start and then fail.
     duds: BTreeMap<usize, usize>,
     next: u64,
     made: Vec<String>,
@@ -53,7 +53,7 @@ fn server(id: u64, name: &str, labels: Labels) -> Server {
 impl Project {
     fn with_stock(stock: Vec<usize>) -> Self {
         let mut project = Self { stock, ..Self::default() };
-        // Somebody else's, which stays.
+        // An unrelated key, which must survive.
         project.seen.keys.push(SshKey {
             id: 900,
             name: "theirs".to_owned(),
@@ -71,7 +71,7 @@ impl Project {
         servers.chain(firewalls).chain(groups).chain(keys).cloned().collect()
     }
 
-    /// Does a step; the number of a server that could not be made in the end.
+    /// Executes a step. Returns the server's ID if its creation started and then failed.
     fn make(&mut self, wish: &Wish, step: &Step) -> Result<Option<u64>, ApiError> {
         if let Some(name) = step.makes(wish) {
             if self.names().contains(&name) {
@@ -157,7 +157,7 @@ impl Project {
     }
 }
 
-/// One morpheus at work: what it has learnt, and the steps of its present round.
+/// One running CLI command, with its recorded failures and the remaining steps of its current round.
 #[derive(Debug, Default)]
 struct Laptop {
     learnt: Learnt,
@@ -166,7 +166,7 @@ struct Laptop {
 }
 
 impl Laptop {
-    /// Does one step, or looks.
+    /// Executes one step, or plans the next round if none is left.
     fn go_on(&mut self, project: &mut Project, wish: &Wish, answer_lost: bool) {
         if self.ended.is_some() {
             return;
@@ -181,7 +181,7 @@ impl Laptop {
         };
         let mut result = project.make(wish, &step);
         if answer_lost && result.is_ok() && step.makes(wish).is_some() {
-            // The client asks once more, and the name is taken by now.
+            // The client retries and finds the name already taken.
             result = project.make(wish, &step);
         }
         match result {
@@ -218,7 +218,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(event, 0..120)
 }
 
-/// Lets two laptops work as the events say, then both to their end.
+/// Drives two CLI commands through the events, then runs both to completion.
 fn run(project: &mut Project, wish: &Wish, events: &[Event]) -> [Laptop; 2] {
     let mut laptops = [Laptop::default(), Laptop::default()];
     for event in events {
@@ -239,11 +239,11 @@ fn run(project: &mut Project, wish: &Wish, events: &[Event]) -> [Laptop; 2] {
 
 proptest! {
     #[test]
-    fn whatever_happens_all_is_there_once(
+    fn every_resource_is_created_once_despite_kills_races_and_lost_responses(
         nodes in 1usize..24, stock in prop::collection::vec(0usize..6, 0..4), events in events(),
     ) {
         let wish = wish(nodes);
-        // The last offer has enough.
+        // The last offer has enough stock for all nodes.
         let mut project = Project::with_stock(stock.into_iter().chain([nodes]).collect());
         let laptops = run(&mut project, &wish, &events);
         prop_assert!(laptops.iter().all(|laptop| laptop.ended == Some(Ok(()))), "{:?}", laptops);
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn a_server_that_could_not_be_made_is_replaced(nodes in 1usize..8, duds in 0usize..4) {
+    fn server_whose_creation_failed_is_replaced(nodes in 1usize..8, duds in 0usize..4) {
         let wish = wish(nodes);
         let mut project = Project::with_stock(vec![nodes + duds]);
         project.duds.insert(0, duds);
@@ -268,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_is_left_wherever_a_teardown_is_cut(
+    fn interrupted_teardown_leaves_nothing_behind_when_resumed(
         nodes in 0usize..24, events in events(), cuts in prop::collection::vec(0usize..8, 0..20),
     ) {
         let wish = wish(nodes);
@@ -276,7 +276,7 @@ proptest! {
         run(&mut project, &wish, &events);
         let theirs = server(77, "other", mark("theirs").labels());
         for cut in cuts.into_iter().chain([usize::MAX; 4]) {
-            // A round of a command that is killed after `cut` steps.
+            // Simulate a command that is killed after `cut` steps.
             removal::steps(&wish.mark, &project.seen).into_iter().take(cut).for_each(|step| project.remove(step));
             prop_assert_eq!(project.seen.of(&mark("theirs")), Seen { keys: project.seen.keys.clone(), ..Seen::default() });
         }
@@ -288,7 +288,7 @@ proptest! {
 }
 
 #[test]
-fn sold_out_everywhere_and_names_of_others_are_said() {
+fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
     let wish = wish(2);
     let mut project = Project::with_stock(vec![1, 0]);
     let [laptop, _] = run(&mut project, &wish, &[]);
@@ -302,7 +302,7 @@ fn sold_out_everywhere_and_names_of_others_are_said() {
     assert_eq!(laptop.ended, Some(Err(Blocked::Strangers { forest: "grove".to_owned(), names })));
     assert_eq!(project.made, [""; 0]);
 
-    // A server of that name without any label is not listed, but has the name.
+    // An unlabelled resource is missing from the listing but still occupies the name.
     let mut learnt = Learnt::default();
     let project = Project::with_stock(vec![9]);
     assert!(learnt.note(&wish, &Step::Firewall, &refused(Code::Uniqueness)));
@@ -310,7 +310,7 @@ fn sold_out_everywhere_and_names_of_others_are_said() {
 }
 
 #[test]
-fn a_server_without_power_gets_it_and_one_that_goes_is_waited_for() {
+fn plan_powers_on_servers_awaits_deletions_and_repairs_firewall_rules() {
     let wish = wish(1);
     let mut project = Project::with_stock(vec![9]);
     run(&mut project, &wish, &[]);

@@ -5,7 +5,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::ui::Ui;
 
-/// An ELF header of 64 bits and nothing else: an executable for this ELF machine.
+/// Returns a minimal executable for this ELF machine number: just a 64-bit ELF header.
 fn executable(machine: u8) -> Vec<u8> {
     let mut bytes = vec![0; 64];
     bytes[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
@@ -43,7 +43,7 @@ fn find(dir: &TempDir, engine: &Engine, architecture: Architecture) -> Result<Su
 }
 
 #[test]
-fn what_is_for_the_nodes_machines_is_found_under_its_name() {
+fn binary_for_the_node_architecture_is_found_by_its_suffix() {
     let dir = tempfile::tempdir().unwrap();
     put(&dir, "forest-agent", ARM);
     put(&dir, "nats-server-aarch64", ARM);
@@ -58,7 +58,7 @@ fn what_is_for_the_nodes_machines_is_found_under_its_name() {
 }
 
 #[test]
-fn what_is_missing_is_told_with_what_was_seen_and_a_way_to_get_it() {
+fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     put(&dir, "forest-agent", ARM);
     put(&dir, "nats-server", X86);
@@ -92,7 +92,7 @@ fn old_server_for_another_architecture_is_refused_without_running_it() {
 }
 
 #[test]
-fn nimsforest_brings_a_nats_server_for_the_witness() {
+fn nimsforest_engine_adds_a_nats_server_for_the_witness() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["forest-agent", "nats-server", "nims"] {
         put(&dir, name, X86);
@@ -106,8 +106,8 @@ fn nimsforest_brings_a_nats_server_for_the_witness() {
 
 #[test]
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs a test binary that links glibc")]
-fn a_program_too_new_for_the_image_is_refused() {
-    // Built here, it needs something; this image has less than any Rust program takes.
+fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
+    // The test binary serves as a sample that requires some glibc version.
     let own = fs::read(std::env::current_exe().unwrap()).unwrap();
     let needs = elf::needs(&own).unwrap();
     let glibc = needs.glibc.expect("the test binary links glibc");

@@ -1,8 +1,8 @@
-//! A real WebDAV server: Apache with mod_dav on a directory of the test's own, by basic authentication, on a
-//! loopback address of its own, ended with the test.
+//! A real WebDAV server for tests: Apache with `mod_dav` and basic authentication. Each instance has its own directory
+//! and loopback address, and stops with the test.
 //!
-//! Its files belong to the tester, as a share's files belong to one account whichever door they came by. Apache
-//! refuses to serve as root, so for root it runs in a user namespace in which root has another number.
+//! The user who runs the tests owns its files, because one account owns all files on a real share, for both backends.
+//! Apache refuses to serve as root, so under root it runs in a user namespace that maps root to another uid.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -19,59 +19,59 @@ use tempfile::TempDir;
 use crate::process;
 use crate::wait::until;
 
-/// The program; `make test-system` installs it.
+/// Path of the Apache binary. `make test-system` installs it.
 const PROGRAM: &str = "/usr/sbin/apache2";
 const MODULES: &str = "/usr/lib/apache2/modules";
 const PORT: u16 = 8480;
-/// Where accounts beside the main one find the directory of the forests alone.
+/// The port for sub-accounts, which see only the forests' directory.
 const ACCOUNTS_PORT: u16 = 8490;
-/// That directory.
+/// The forests' directory, which is the home directory of the sub-accounts.
 const HOME: &str = "morpheus";
 
-/// The one user.
+/// The user name of the main account.
 pub const USER: &str = "u12345";
-/// Its password: to be found nowhere but where it belongs.
+/// The main account's password. Tests also use it as a canary to detect leaks.
 pub const PASSWORD: &str = "canary-of-webdav";
-/// The password's line for Apache: its SHA-1.
+/// The SHA-1 hash of the password, in the format of Apache's password file.
 const PASSWORD_SHA: &str = "{SHA}aSQqg2F/5OUQVap1ehIEG0+ymBc=";
 
-/// How the server is set up.
+/// Configuration options for the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Setup {
-    /// TLS with a certificate that nobody knows; it lies at [`Apache::certificate`].
+    /// Whether to serve TLS with a self-signed certificate, which is stored at [`Apache::certificate`].
     pub tls: bool,
-    /// If-Match and If-None-Match are ignored.
+    /// Whether to ignore the `If-Match` and `If-None-Match` headers.
     pub ignores_conditions: bool,
-    /// ETags are made of what files hold, and so are never weak: a condition always counts.
+    /// Whether to derive ETags from file contents. Such ETags are never weak, so conditional requests always work.
     pub digests: bool,
 }
 
-/// A server; dropped, it is ended.
+/// An Apache server, which is stopped on drop.
 #[derive(Debug)]
 pub struct Apache {
     dir: TempDir,
     address: SocketAddr,
     setup: Setup,
-    /// The network namespace that it runs in; `None`: this one.
+    /// The network namespace that the server runs in, or `None` for the current one.
     host: Option<String>,
     child: Option<Child>,
 }
 
 impl Apache {
-    /// A server, and its directory in memory where that can be had.
+    /// Starts a server. Its directory is in memory (`/dev/shm`) if possible.
     ///
     /// # Panics
-    /// If there is no Apache, or it does not come up.
+    /// Panics if Apache is not installed or does not start.
     #[must_use]
     pub fn start(setup: Setup) -> Self {
         let ip = Ipv4Addr::new(127, rand::random_range(100..120), rand::random(), rand::random_range(1..255));
         Self::start_at((ip, PORT).into(), None, setup)
     }
 
-    /// A server of a host of a test's own.
+    /// Starts a server in the network namespace `host`.
     ///
     /// # Panics
-    /// As [`Self::start`].
+    /// Panics in the same cases as [`Self::start`].
     #[must_use]
     pub fn start_on(host: &str, ip: Ipv6Addr, setup: Setup) -> Self {
         Self::start_at((ip, PORT).into(), Some(host.to_owned()), setup)
@@ -89,39 +89,39 @@ impl Apache {
         apache
     }
 
-    /// The directory that it serves.
+    /// Returns the directory that the server serves.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         self.dir.path().join("root")
     }
 
-    /// The URL of a path below its directory.
+    /// Returns the URL of `path`, which is relative to the served directory.
     #[must_use]
     pub fn url(&self, path: &str) -> String {
         format!("{}://{}/{path}", if self.setup.tls { "https" } else { "http" }, self.address)
     }
 
-    /// The certificate in use, as PEM.
+    /// Returns the path of the server's PEM certificate.
     #[must_use]
     pub fn certificate(&self) -> PathBuf {
         self.dir.path().join("cert.pem")
     }
 
-    /// Its one user has another password from now on.
+    /// Changes the main account's password in the password file `users`.
     ///
     /// # Panics
-    /// Without Python, or where the file cannot be written.
+    /// Panics if Python is not installed or the file cannot be written.
     pub fn change_password(users: &Path, password: &str) {
         fs::write(users, format!("{USER}:{}\n", digest(password))).expect("it is written");
     }
 
-    /// An account beside the main one has this password from now on, or is no more.
+    /// Sets a sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
     ///
     /// # Panics
-    /// As [`Self::change_password`].
+    /// Panics in the same cases as [`Self::change_password`].
     pub fn change_account(accounts: &Path, username: &str, password: Option<&str>) {
         let before = fs::read_to_string(accounts).unwrap_or_default();
-        // The provider makes the directory that an account opens.
+        // The real provider creates a sub-account's home directory.
         let home = accounts.with_file_name("root").join(HOME);
         fs::create_dir_all(home).expect("its directory is made");
         let others = before.lines().filter(|line| line.split(':').next() != Some(username));
@@ -132,43 +132,43 @@ impl Apache {
         fs::rename(new, accounts).expect("it is replaced");
     }
 
-    /// Where the accounts beside its one user stand.
+    /// Returns the path of the sub-accounts' password file.
     #[must_use]
     pub fn accounts(&self) -> PathBuf {
         self.dir.path().join("accounts")
     }
 
-    /// The host of those accounts, with its port.
+    /// Returns the `host:port` that sub-accounts connect to.
     #[must_use]
     pub fn accounts_host(&self) -> String {
         SocketAddr::new(self.address.ip(), ACCOUNTS_PORT).to_string()
     }
 
-    /// Where its users stand.
+    /// Returns the path of the main account's password file.
     #[must_use]
     pub fn users(&self) -> PathBuf {
         self.dir.path().join("users")
     }
 
-    /// What it complained of.
+    /// Returns the contents of the error log.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.path().join("error.log")).unwrap_or_default()
     }
 
-    /// A place below its directory.
+    /// Returns the WebDAV location of `path`, which is relative to the served directory.
     ///
     /// # Panics
-    /// If `path` names no document.
+    /// Panics if `path` does not name a document.
     #[must_use]
     pub fn place(&self, path: &str) -> Place {
         Place::parse(&self.url(path)).expect("a place")
     }
 
-    /// The real client of its one user.
+    /// Returns the production HTTP client, with the main account's credentials.
     ///
     /// # Panics
-    /// If the system gives none.
+    /// Panics if the client cannot be created.
     #[must_use]
     pub fn client(&self) -> Client {
         morpheus::install_tls();
@@ -176,29 +176,29 @@ impl Apache {
         Client::new(&self.place("registry.json"), login).expect("a client")
     }
 
-    /// A door to the directory of the document at `path`, over `http`.
+    /// Returns a registry backend for the directory of the document at `path`, using `http` as its transport.
     #[must_use]
     pub fn door_over(&self, path: &str, http: impl Http + 'static) -> WebDav {
         WebDav::new(self.place(path), Box::new(http))
     }
 
-    /// A door to the directory of the document at `path`.
+    /// Returns a registry backend for the directory of the document at `path`.
     #[must_use]
     pub fn door(&self, path: &str) -> WebDav {
         self.door_over(path, self.client())
     }
 
-    /// Ends it as a crash would.
+    /// Kills the server to simulate a crash.
     pub fn kill(&mut self) {
         self.end(Signal::KILL);
     }
 
-    /// Starts it again.
+    /// Starts the server process, for example after it was killed.
     ///
     /// # Panics
-    /// If it does not come up.
+    /// Panics if the server does not start.
     pub fn run(&mut self) {
-        // It ends with the thread that started it, also where the test is killed.
+        // Apache exits with the thread that started it, even if the test is killed.
         let with_its_parent = ["setpriv", "--pdeathsig", "TERM", PROGRAM];
         let mut command = if rustix::process::geteuid().is_root() {
             let mut command = match &self.host {
@@ -224,7 +224,7 @@ impl Apache {
             assert!(ended.is_none(), "Apache ended with {ended:?}: {}", self.log());
             match &self.host {
                 None => TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok(),
-                // It writes its number once it listens.
+                // Apache writes its pid file once it is listening.
                 Some(_) => self.dir.path().join("pid").exists(),
             }
             .then_some(())
@@ -237,7 +237,7 @@ impl Apache {
             return;
         };
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a pid");
-        // It may be gone already.
+        // The process group may have exited already.
         let _ = kill_process_group(group, signal);
         let _ = child.wait();
         let of_mine = || process::of_directory(self.dir.path()).is_empty().then_some(());
@@ -296,7 +296,7 @@ impl Apache {
     }
 }
 
-/// A password as Apache compares it.
+/// Hashes a password into the format of Apache's password file.
 fn digest(password: &str) -> String {
     let script = "import base64, hashlib, sys; print(base64.b64encode(hashlib.sha1(sys.argv[1].encode()).digest()).decode())";
     let output = Command::new("python3").args(["-c", script, password]).output().expect("python3");

@@ -1,4 +1,4 @@
-//! Commands that a test runs to their end: bounded, so that one that hangs fails its test and shows what it said.
+//! Runs commands with a timeout, so that a command that hangs fails its test and shows its output.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::wait::pause;
 
-/// So long a whole command may take; only one that hangs reaches it.
+/// Timeout for a whole command. Only a hung command reaches it.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// A command that runs, its output kept. Dropped, it is killed.
+/// A running command whose output is captured. It is killed on drop.
 #[derive(Debug)]
 pub struct Started {
     child: Child,
@@ -19,10 +19,10 @@ pub struct Started {
 }
 
 impl Started {
-    /// Starts it.
+    /// Starts the command.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the command cannot be started.
     #[must_use]
     #[track_caller]
     pub fn new(command: &mut Command) -> Self {
@@ -38,33 +38,33 @@ impl Started {
         Self { child, said, what }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Kills it with -9; how it ended, which may have been sooner.
+    /// Sends SIGKILL and returns the exit status. The process may have exited earlier by itself.
     ///
     /// # Panics
-    /// If the system does not let us.
+    /// Panics if the process cannot be killed or waited for.
     pub fn kill(&mut self) -> ExitStatus {
         self.child.kill().expect("it is killed");
         self.child.wait().expect("it is gone")
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Panics
-    /// If the system cannot tell.
+    /// Panics if the status cannot be queried.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("wait for a child")
     }
 
-    /// What it has said so far, and how it has ended, once it has.
+    /// Waits for the process to exit, and returns its output and exit status.
     ///
     /// # Panics
-    /// If it does not end in ten minutes.
+    /// Panics if the process does not exit within ten minutes.
     #[must_use]
     #[track_caller]
     pub fn ended(mut self) -> Output {
@@ -98,10 +98,10 @@ impl Drop for Started {
     }
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion and returns its output.
 ///
 /// # Panics
-/// If it cannot be run, or does not end in ten minutes.
+/// Panics if the command cannot be started or does not exit within ten minutes.
 #[must_use]
 #[track_caller]
 pub fn output(command: &mut Command) -> Output {

@@ -1,4 +1,4 @@
-//! What is sent over this machine's loopback, as tcpdump writes it down: it needs root.
+//! Captures loopback traffic with tcpdump. Requires root.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::process::signal;
 
-/// A capture that goes on.
+/// A running packet capture.
 #[derive(Debug)]
 pub struct Capture {
     tcpdump: Child,
@@ -17,10 +17,10 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Writes down into `file` all that goes to and from these ports, from now on.
+    /// Starts capturing all TCP traffic to and from `ports` into `file`.
     ///
     /// # Panics
-    /// If tcpdump does not start.
+    /// Panics if tcpdump does not start.
     #[must_use]
     pub fn start(file: &Path, ports: &[u16]) -> Self {
         let filter: Vec<_> = ports.iter().map(|port| format!("tcp port {port}")).collect();
@@ -34,15 +34,15 @@ impl Capture {
         let said = BufReader::new(tcpdump.stderr.take().expect("its stderr"));
         let mut said = said.lines().map_while(Result::ok);
         assert!(said.any(|line| line.contains("listening on")), "tcpdump does not listen");
-        // It says more at its end, to nobody.
+        // Drain stderr, because tcpdump writes to it again when it exits.
         std::thread::spawn(move || said.for_each(drop));
         Self { tcpdump, file: file.to_owned() }
     }
 
-    /// Waits until one of `texts` is written down: tcpdump may be behind, and at its end it leaves what it has not read.
+    /// Waits until one of `texts` appears in the capture. tcpdump may lag, and discards unread packets when it exits.
     ///
     /// # Panics
-    /// If none is.
+    /// Panics if none of them appears before the timeout.
     #[track_caller]
     pub fn shows(&self, texts: &[String]) {
         crate::wait::until("it is captured", || {
@@ -52,10 +52,10 @@ impl Capture {
         });
     }
 
-    /// Ends it, and says which of `texts` were sent.
+    /// Stops the capture and returns the entries of `texts` that appear in it.
     ///
     /// # Panics
-    /// If it wrote nothing at all.
+    /// Panics if the capture is empty or nearly so (at most 1,000 bytes).
     #[must_use]
     pub fn finds(mut self, texts: &[String]) -> Vec<String> {
         crate::wait::until("anything is captured", || {
@@ -72,7 +72,7 @@ impl Capture {
 
 impl Drop for Capture {
     fn drop(&mut self) {
-        // Only one that was not asked runs still.
+        // tcpdump is still running only if the results were never collected.
         let _ = self.tcpdump.kill();
         let _ = self.tcpdump.wait();
     }

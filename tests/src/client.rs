@@ -1,5 +1,5 @@
-//! A client of a forest: a steady publisher that counts what was acknowledged, and JetStream asked from a test
-//! that is not asynchronous.
+//! NATS clients for tests: a blocking JetStream client, and a background publisher and consumer that track which
+//! messages were acknowledged and delivered.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Runtime;
 
-/// A connection with a runtime of its own.
+/// A blocking JetStream client with its own runtime.
 #[derive(Debug)]
 pub struct Client {
     runtime: Runtime,
@@ -24,10 +24,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the servers at `at`, and tries them again and again.
+    /// Connects to the servers at `at`. The client reconnects indefinitely.
     ///
     /// # Panics
-    /// If none can be reached at first.
+    /// Panics if the initial connection does not succeed before the timeout.
     #[must_use]
     pub fn connect(at: &[SocketAddr]) -> Self {
         let runtime = Runtime::new().expect("a runtime");
@@ -35,10 +35,10 @@ impl Client {
         Self { runtime, jetstream }
     }
 
-    /// Does something with JetStream, to its end.
+    /// Runs `job` with the JetStream context and blocks until it completes.
     ///
     /// # Panics
-    /// If it hangs.
+    /// Panics if the job takes longer than five minutes.
     #[track_caller]
     pub fn run<T, F: Future<Output = T>>(&self, job: impl FnOnce(Context) -> F) -> T {
         let job = job(self.jetstream.clone());
@@ -47,14 +47,14 @@ impl Client {
     }
 }
 
-/// A stream, once the group has taken it: a leader that is just being replaced, or busy, does not answer.
+/// Creates a stream. Retries, because the meta leader does not respond during an election or when it is busy.
 ///
 /// # Panics
-/// If it is refused until patience ends.
+/// Panics if the request still fails at the timeout.
 pub async fn make(jetstream: &Context, config: stream::Config) -> Stream {
     let begun = Instant::now();
     loop {
-        // Again is harmless: the same configuration is the same stream.
+        // Retrying is safe, because creating a stream with the same configuration is idempotent.
         match jetstream.create_stream(config.clone()).await {
             Ok(made) => return made,
             Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "no stream {}: {err}", config.name),
@@ -63,10 +63,11 @@ pub async fn make(jetstream: &Context, config: stream::Config) -> Stream {
     }
 }
 
-/// A stream that is there: a server that has just begun, or hears of another only now, does not answer for it yet.
+/// Returns an existing stream. Retries, because a server that has just started or just discovered a peer does not
+/// respond for the stream yet.
 ///
 /// # Panics
-/// If it is not found until patience ends.
+/// Panics if the stream is not found before the timeout.
 pub async fn existing(jetstream: &Context, name: &str) -> Stream {
     let begun = Instant::now();
     loop {
@@ -78,11 +79,13 @@ pub async fn existing(jetstream: &Context, name: &str) -> Stream {
     }
 }
 
-/// Has a stream take one message, which is in there once however often that is tried: not every server has heard yet of a
-/// stream that has just been made, and one that has just begun does not lead its streams yet.
+/// Publishes one message to a stream, with a message id that deduplicates retries.
+///
+/// Retries are needed because not every server knows a new stream at once, and a server that has just started does not
+/// lead its streams yet.
 ///
 /// # Panics
-/// If nobody takes it until patience ends.
+/// Panics if the message is not acknowledged before the timeout.
 pub async fn put(jetstream: &Context, subject: &str, payload: &str) {
     let (begun, id) = (Instant::now(), format!("{:016x}", rand::random::<u64>()));
     loop {
@@ -110,7 +113,7 @@ async fn connect(at: &[SocketAddr]) -> Context {
             .request_timeout(Some(Duration::from_secs(5)));
         match options.connect(servers.clone()).await {
             Ok(client) => break client,
-            // A server may be killed in the very moment of the first connection too.
+            // A test may kill a server during the initial connection too.
             Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "no server among {at:?}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -120,32 +123,33 @@ async fn connect(at: &[SocketAddr]) -> Context {
     jetstream
 }
 
-/// A bound on a job, far beyond what any takes.
+/// Timeout for a job, far longer than any job takes.
 const HANG: Duration = Duration::from_secs(300);
 
-/// A bound on taking some messages; what was not noted comes again.
+/// Timeout for consuming one batch. Unacknowledged messages are redelivered.
 const TAKING: Duration = Duration::from_secs(30);
 
-/// How long a publisher waits for an acknowledgement before it goes on to the next message.
+/// Default time that a publisher waits for an acknowledgement before it moves on to the next message.
 const PATIENCE: Duration = Duration::from_millis(250);
 
-/// How long one that is more patient waits until it sends a message again.
+/// Time after which a publisher with a longer timeout resends a message.
 const ONE_TRY: Duration = Duration::from_secs(1);
 
-/// What a publisher did.
+/// The statistics of a publisher's run.
 #[derive(Debug, Clone, Default)]
 pub struct Published {
-    /// How many messages were to be published.
+    /// The number of messages that the publisher tried to publish.
     pub sent: usize,
-    /// How many of them were refused at first, or never acknowledged: a slow acknowledgement is none that is lost.
+    /// The number of messages whose first attempt was rejected or never acknowledged. A late acknowledgement does not
+    /// count as lost.
     pub lost: usize,
-    /// Numbers of the messages that were acknowledged.
+    /// The numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
     /// The longest time between two acknowledgements.
     pub longest_gap: Duration,
 }
 
-/// Publishes numbered messages, one after another, each until it is acknowledged or given up.
+/// A background publisher of numbered messages. It sends each message until it is acknowledged or times out.
 #[derive(Debug)]
 pub struct Publisher {
     stop: Arc<AtomicBool>,
@@ -154,13 +158,13 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Begins. `subject` must belong to a stream.
+    /// Starts publishing. `subject` must belong to a stream.
     #[must_use]
     pub fn start(at: Vec<SocketAddr>, subject: &'static str) -> Self {
         Self::patient(at, subject, PATIENCE)
     }
 
-    /// Begins one that gives a message up only after `patience`, and sends it again until then.
+    /// Starts a publisher that resends each message until the timeout `patience` expires.
     #[must_use]
     pub fn patient(at: Vec<SocketAddr>, subject: &'static str, patience: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -173,16 +177,16 @@ impl Publisher {
         Self { stop, count, thread }
     }
 
-    /// How many were acknowledged so far.
+    /// Returns the number of messages acknowledged so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Ends, and tells.
+    /// Stops the publisher and returns its statistics.
     ///
     /// # Panics
-    /// If the publisher did.
+    /// Panics if the publisher thread panicked.
     #[must_use]
     pub fn stop(self) -> Published {
         self.stop.store(true, Ordering::Relaxed);
@@ -190,7 +194,7 @@ impl Publisher {
     }
 }
 
-/// Takes numbered messages from a stream by a durable consumer, and has the server note each.
+/// A background reader that receives numbered messages through a durable consumer and acknowledges each one.
 #[derive(Debug)]
 pub struct Reader {
     stop: Arc<AtomicBool>,
@@ -199,7 +203,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Begins with the stream's first message.
+    /// Starts consuming from the stream's first message.
     #[must_use]
     pub fn start(at: Vec<SocketAddr>, stream: &'static str) -> Self {
         let (stop, taken) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
@@ -211,17 +215,17 @@ impl Reader {
         Self { stop, taken, thread }
     }
 
-    /// How many of these were never given to it?
+    /// Returns how many of `numbers` have not been delivered to the reader.
     #[must_use]
     pub fn missing(&self, numbers: &[u64]) -> usize {
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.iter().filter(|number| !taken.contains(number)).count()
     }
 
-    /// Ends.
+    /// Stops the reader.
     ///
     /// # Panics
-    /// If the reader did.
+    /// Panics if the reader thread panicked.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the reader ended well");
@@ -231,7 +235,7 @@ impl Reader {
 async fn read(at: &[SocketAddr], stream: &str, stop: &AtomicBool, taken: &Mutex<HashSet<u64>>) {
     let jetstream = connect(at).await;
     while !stop.load(Ordering::Relaxed) {
-        // Whatever fails while a leader is replaced is tried again; what was not noted comes again.
+        // Errors during a leader election are retried, and unacknowledged messages are redelivered.
         let _ = tokio::time::timeout(TAKING, take_some(&jetstream, stream, taken)).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -249,9 +253,10 @@ async fn take_some(
     while let Some(message) = messages.next().await {
         let message = message?;
         let number = std::str::from_utf8(&message.payload)?.parse()?;
-        // Noted first: once it is acknowledged, the server gives it to nobody again.
+        // Record the message first, because the server never redelivers it once it is acknowledged.
         taken.lock().unwrap_or_else(PoisonError::into_inner).insert(number);
-        // Not waited for: at a round trip each, a reader that is behind a publisher hardly gains on it.
+        // Do not wait for the server's confirmation. With a round trip per message, a lagging reader would hardly catch
+        // up with a publisher.
         message.ack().await?;
     }
     Ok(())
@@ -288,8 +293,8 @@ async fn publish(
     published
 }
 
-/// Sends a message, under the same id again and again, until it is acknowledged or given up. Was it? And was the first
-/// try lost?
+/// Resends a message with the same id until it is acknowledged or times out. Returns whether it was acknowledged, and
+/// whether the first attempt was lost.
 async fn send<F>(message: impl Fn() -> F, patience: Duration) -> (bool, bool)
 where
     F: Future<Output = Result<PublishAckFuture, PublishError>>,
@@ -300,7 +305,7 @@ where
         let sent = tokio::time::timeout(patience.min(ONE_TRY), async {
             let acknowledgement = message().await.ok()?;
             tries.push(async move { (number, acknowledgement.await.is_ok()) });
-            // One that is refused is tried again at once; others may be under way still.
+            // A rejected attempt is retried immediately. Earlier attempts may still be in flight.
             tries.next().await.filter(|(_, is_acknowledged)| *is_acknowledged)
         });
         match sent.await.ok().flatten() {
@@ -310,7 +315,7 @@ where
                 return (true, !tokio::time::timeout(ONE_TRY, first).await.unwrap_or(false));
             }
             None if Instant::now() >= given_up => break,
-            // At once nobody may be there.
+            // An attempt can fail instantly when there are no responders, so avoid a busy loop.
             None => tokio::time::sleep(Duration::from_millis(2)).await,
         }
     }

@@ -1,4 +1,4 @@
-//! Many nodes that enter themselves in one registry at the same moment, each as if it were alone on its machine.
+//! Registers many nodes in one registry concurrently, each as if it ran on its own machine.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,16 @@ use forest_core::registry::{
 };
 use forest_core::testing::claimed;
 
-/// The forest that they are of, so that no other one sees them.
+/// The forest id of these nodes. It is separate so that other forests do not see them.
 pub const CROWD: &str = "crowd";
 
-/// `count` nodes, named by `label` and a number; how long it took until the last was in. They meet at the lease alone.
-/// `together`: who waits leaves word of its entry for others to write, as agents do.
+/// Registers `count` nodes, named with `label` and a number, and returns the time until the last one was registered.
+///
+/// The nodes coordinate only through the lease. With `together`, they use group commit as agents do: a waiting node
+/// leaves its entry for the lease holder to write.
 ///
 /// # Panics
-/// One of them cannot enter itself within ten minutes.
+/// Panics if a node cannot register within ten minutes.
 pub fn enter<D: Door>(open: impl Fn() -> D + Sync, label: &str, count: usize, together: bool) -> Duration {
     let forest: ForestId = CROWD.parse().expect("an id");
     let limits = Limits { give_up: Duration::from_secs(600), ..Limits::default() };

@@ -1,5 +1,5 @@
-//! WebDAV servers of many makers, each on a directory of the test's own, by basic authentication, ended with the test.
-//! `make test-full FILTER=webdav::servers` installs them (tools/install.sh webdav).
+//! Runs several WebDAV server implementations, each with basic authentication and its own directory, until the test
+//! ends. `make test-full FILTER=webdav::servers` installs them with `tools/install.sh webdav`.
 
 use std::any::Any;
 use std::fs;
@@ -19,29 +19,29 @@ use crate::wait::until;
 
 const PORT: u16 = 8481;
 
-/// A server's program, and how it is set up.
+/// A WebDAV server implementation and its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Maker {
-    /// mod_dav_fs
+    /// Apache with `mod_dav_fs`.
     Apache,
-    /// mod_webdav
+    /// lighttpd with `mod_webdav`.
     Lighttpd,
-    /// With its dav and dav-ext modules.
+    /// nginx with its dav and dav-ext modules.
     Nginx,
-    /// Of PyPI, on cheroot.
+    /// WsgiDAV from PyPI, running on cheroot.
     WsgiDav,
-    /// `rclone serve webdav` that looks at its directory each time.
+    /// `rclone serve webdav` with the directory cache disabled.
     Rclone,
-    /// The same with its default, which keeps listings for five minutes.
+    /// `rclone serve webdav` with its default cache, which keeps listings for five minutes.
     RcloneWithCache,
-    /// A crate's program.
+    /// dufs from crates.io.
     Dufs,
-    /// Of PyPI.
+    /// copyparty from PyPI.
     Copyparty,
 }
 
 impl Maker {
-    /// Each of them.
+    /// All implementations.
     pub const ALL: [Self; 8] = [
         Self::Apache,
         Self::Lighttpd,
@@ -53,7 +53,7 @@ impl Maker {
         Self::Copyparty,
     ];
 
-    /// As people call it.
+    /// Returns the display name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl Maker {
     }
 }
 
-/// A running server; dropped, it is ended.
+/// A running WebDAV server, which is stopped on drop.
 pub struct Site {
     root: PathBuf,
     url: String,
@@ -77,10 +77,10 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts one.
+    /// Starts a server.
     ///
     /// # Panics
-    /// If it is not installed, or does not come up.
+    /// Panics if the server is not installed or does not start.
     #[must_use]
     pub fn start(maker: Maker) -> Self {
         if maker == Maker::Apache {
@@ -91,22 +91,22 @@ impl Site {
         Self { root: server.root(), url: format!("http://{}/", server.address), _server: Box::new(server) }
     }
 
-    /// The directory that it serves.
+    /// Returns the directory that the server serves.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The URL of a path below its directory.
+    /// Returns the URL of `path`, which is relative to the served directory.
     #[must_use]
     pub fn url(&self, path: &str) -> String {
         format!("{}{path}", self.url)
     }
 
-    /// A door to the directory of the document at `path`, with a client of its own.
+    /// Returns a registry backend with its own client for the directory of the document at `path`.
     ///
     /// # Panics
-    /// If `path` names no document, or the system gives no client.
+    /// Panics if `path` does not name a document, or if the client cannot be created.
     #[must_use]
     pub fn door(&self, path: &str) -> WebDav {
         morpheus::install_tls();
@@ -157,7 +157,7 @@ impl Server {
         self.child = Some(child);
     }
 
-    /// It ends with the thread that started it, also where the test is killed.
+    /// Builds the server's command. The server exits with the thread that started it, even if the test is killed.
     fn command(&self, maker: Maker) -> Command {
         let (dir, ip) = (self.dir.path().display().to_string(), self.address.ip().to_string());
         let (root, address) = (format!("{dir}/root"), self.address.to_string());
@@ -210,7 +210,7 @@ impl Server {
                     "-v",
                     &volume,
                 ]);
-                // --daw: PUT overwrites; --wram: also in memory.
+                // `--daw` lets PUT overwrite files, and `--wram` allows writing to an in-memory file system.
                 command.args(["--hist", &format!("{dir}/temp"), "--daw", "--wram", "--no-crt"])
             }
         };
@@ -222,7 +222,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a pid");
-        // It may be gone already.
+        // The process group may have exited already.
         let _ = kill_process_group(group, Signal::TERM);
         until("all of the server is gone", || {
             let _ = child.try_wait();

@@ -1,4 +1,4 @@
-//! A small disk of a node's own, which can be full: a tmpfs. Making one needs root.
+//! A small tmpfs for one node, which a test can fill up. Requires root.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -8,10 +8,10 @@ use std::process::Command;
 use crate::node::Node;
 use crate::wait::until;
 
-/// MiB.
+/// Size of the disk, in MiB.
 const SIZE: usize = 96;
 
-/// The disk; dropped, it is unmounted.
+/// A mounted tmpfs, which is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     mounts: Vec<PathBuf>,
@@ -19,10 +19,10 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// One that holds these directories of a node that has not been started.
+    /// Mounts a disk that holds the directories `dirs` of `node`. The node must not have been started yet.
     ///
     /// # Panics
-    /// If it cannot be mounted.
+    /// Panics if the disk cannot be mounted.
     #[must_use]
     pub fn holding(node: &Node, dirs: &[&str]) -> Self {
         let at = node.path("disk");
@@ -45,10 +45,10 @@ impl Disk {
         self.mounts.push(at);
     }
 
-    /// Takes all room that is left. Programs give some back, as by removing what they could not write to its end.
+    /// Fills all remaining space. Processes may free some again, for example by removing a partly written file.
     ///
     /// # Panics
-    /// If the disk is away.
+    /// Panics if the filler file cannot be opened.
     pub fn fill(&self) {
         let filler = File::options().append(true).create(true).open(&self.filler);
         let mut filler = filler.expect("a file on the disk");
@@ -60,7 +60,7 @@ impl Disk {
         }
     }
 
-    /// Takes all room again and again until `node` says that its engine's store is full.
+    /// Refills the disk repeatedly until `node` reports that its engine's store is full.
     #[track_caller]
     pub fn fill_until_said(&self, node: &Node) {
         until("engine:process says engine_store", || {
@@ -69,10 +69,10 @@ impl Disk {
         });
     }
 
-    /// Gives it back.
+    /// Frees the space that was filled.
     ///
     /// # Panics
-    /// If nothing had been taken.
+    /// Panics if the disk was not filled.
     pub fn free(&self) {
         fs::remove_file(&self.filler).expect("the disk was filled");
     }
@@ -86,7 +86,7 @@ impl Drop for Disk {
     }
 }
 
-/// Lazily: a server that still ends may have a file open.
+/// Unmounts lazily, because a server that is still stopping may have a file open.
 fn unmount(at: &Path) {
     let _ = Command::new("umount").arg("-l").arg(at).status();
 }

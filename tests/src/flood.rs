@@ -1,5 +1,5 @@
-//! A flood: thousands of connections to one port that want nothing, from addresses of their own, which come again
-//! when they are turned out. Dropped, it ends.
+//! Floods one port with thousands of stalled connections from dedicated source addresses. Closed connections reconnect,
+//! until the flood is dropped.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,19 +7,19 @@ use std::process::{Child, Command, Stdio};
 
 use crate::node::built;
 
-/// So many connections a process has: descriptors are scarce on this side too.
+/// Connections per process, because the clients have a file descriptor limit too.
 const EACH: usize = 500;
 
-/// The processes that it comes from, each with an address of its own.
+/// The processes that generate the flood, each with its own source address.
 #[derive(Debug)]
 pub struct Flood(Vec<Child>);
 
 impl Flood {
-    /// Half of `connections` send the beginning of a request and never its end, the others nothing. All have come,
-    /// or were not let in, when this returns. `to` is an address of 127.0.0.0/8.
+    /// Starts the flood against `to`, which must be in 127.0.0.0/8. Half of the `connections` send an incomplete
+    /// request, and the others send nothing. Returns once every connection has been established or has failed.
     ///
     /// # Panics
-    /// A process cannot be started, or ends.
+    /// Panics if a process cannot be started or exits.
     #[must_use]
     pub fn start(to: SocketAddr, connections: usize) -> Self {
         let sources = connections.div_ceil(EACH);

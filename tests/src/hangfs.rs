@@ -1,12 +1,12 @@
-//! A file system that hangs or dies on command: it mirrors a directory, through FUSE, as a network share would.
+//! A FUSE file system that mirrors a directory and hangs or fails on demand, like a network share.
 //!
-//! Nothing is cached: every access asks the file system. While it hangs, requests wait, as those to a lost server
-//! do, and whoever waits can be killed; `fail_with` makes it answer every request with one errno, as a dead share
-//! does. flock(2) is the kernel's own, local to this machine. Needs root and /dev/fuse, but neither libfuse nor
+//! Nothing is cached, so every access reaches the file system. While it hangs, requests block as they do with an
+//! unreachable server, and the blocked processes can be killed. `fail_with` makes every request fail with one errno,
+//! like a dead share. flock(2) is handled locally by the kernel. Requires root and `/dev/fuse`, but neither libfuse nor
 //! fusermount.
 //!
-//! Only the process that serves a file system cannot be killed while that hangs; should it come to that,
-//! `umount -f` on the mountpoint lets it go.
+//! Only the process that serves the file system cannot be killed while it hangs. Run `umount -f` on the mountpoint to
+//! release that process.
 
 mod gate;
 mod handles;
@@ -27,11 +27,11 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use gate::{Gate, State};
 use mirror::Mirror;
 
-/// A mounted file system; dropped, it lets go of all that hangs (with EIO) and is unmounted.
+/// A mounted file system. On drop, all blocked requests fail with EIO and it is unmounted.
 pub struct HangFs {
     mountpoint: PathBuf,
     gate: Arc<Gate>,
-    /// The root, which leads there also when somebody has unmounted it.
+    /// A descriptor of the root directory, which stays usable if the file system is unmounted externally.
     root: Arc<OwnedFd>,
     hold: Mutex<Option<JoinHandle<()>>>,
     _session: BackgroundSession,
@@ -41,7 +41,7 @@ impl HangFs {
     /// Mounts a mirror of the directory `backing` at the directory `mountpoint`.
     ///
     /// # Errors
-    /// `backing` cannot be opened, or FUSE cannot be mounted (no root, no /dev/fuse).
+    /// Fails if `backing` cannot be opened or FUSE cannot be mounted (no root, or no `/dev/fuse`).
     pub fn mount(backing: &Path, mountpoint: &Path) -> anyhow::Result<Self> {
         let mountpoint =
             mountpoint.canonicalize().with_context(|| format!("no mountpoint {}", mountpoint.display()))?;
@@ -66,13 +66,13 @@ impl HangFs {
         Ok(Self { mountpoint, gate, root: Arc::new(root), hold: Mutex::default(), _session: session })
     }
 
-    /// Where it is mounted.
+    /// Returns the mountpoint.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// From now on requests wait.
+    /// Blocks all requests from now on.
     pub fn hang(&self) {
         if self.gate.state() == State::Hanging {
             return;
@@ -81,24 +81,24 @@ impl HangFs {
         let (gate, root) = (Arc::clone(&self.gate), Arc::clone(&self.root));
         let hold = thread::spawn(move || {
             gate.set(State::Holding(rustix::thread::gettid()));
-            // Answered when the state changes again; the answer is nobody's concern.
+            // This call blocks until the state changes again. Its result is irrelevant.
             let _ = rustix::fs::fstatfs(&root);
         });
         self.gate.until_hanging();
         *self.lock() = Some(hold);
     }
 
-    /// From now on every request fails with `errno`, those that wait too.
+    /// Fails all requests with `errno` from now on, including blocked ones.
     pub fn fail_with(&self, errno: i32) {
         self.change(State::Failing(errno));
     }
 
-    /// From now on no directory can be made whose name begins with a dot: ENOENT, as Samba with `veto files = /.*/`.
+    /// Makes creating a directory whose name starts with a dot fail with ENOENT, like Samba with `veto files = /.*/`.
     pub fn veto_dot_names(&self) {
         self.change(State::Vetoing);
     }
 
-    /// From now on requests are served, those that wait too.
+    /// Resumes serving requests, including blocked ones.
     pub fn resume(&self) {
         self.change(State::Serving);
     }
@@ -107,7 +107,7 @@ impl HangFs {
         self.gate.set(state);
         let hold = self.lock().take();
         if let Some(hold) = hold {
-            // It cannot panic.
+            // The thread cannot panic.
             let _ = hold.join();
         }
     }
@@ -120,13 +120,13 @@ impl HangFs {
 impl Drop for HangFs {
     fn drop(&mut self) {
         self.fail_with(rustix::io::Errno::IO.raw_os_error());
-        // Lazily: a file that is still open must not keep the mount. A failure means that it is gone already.
+        // Unmount lazily, so that an open file does not keep the mount. An error means that it is already unmounted.
         let _ = unmount(&self.mountpoint, UnmountFlags::DETACH);
     }
 }
 
-/// Mounts a FUSE file system; what it is asked comes out of the descriptor. Fuser's own mount would, when it is
-/// dropped, unmount whatever lies below ours.
+/// Mounts a FUSE file system and returns the descriptor from which its requests are read. The fuser crate's own mount
+/// is not used, because on drop it would unmount whatever is mounted underneath.
 fn connect(mountpoint: &Path) -> anyhow::Result<OwnedFd> {
     let device = rustix::fs::openat(CWD, "/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
         .context("failed to open /dev/fuse")?;

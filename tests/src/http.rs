@@ -1,4 +1,4 @@
-//! A GET and its answer, for asking agents and servers on this host: no redirects, no proxies, nothing kept open.
+//! A minimal HTTP GET client for local agents and servers, without redirects, proxies or keep-alive.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,35 +6,35 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// Far longer than any answer that comes from memory takes on any machine; reaching it means a hang.
+/// Connect and read timeout. It is far longer than a response from memory takes, so reaching it means a hang.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     /// The status code.
     pub code: u16,
-    /// The header lines, as sent.
+    /// The status line and header lines, as sent.
     pub head: String,
     /// The body.
     pub body: String,
 }
 
 impl Answer {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Panics
-    /// If it is none.
+    /// Panics if the body is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|err| panic!("no JSON ({err}): {}", self.body))
     }
 }
 
-/// `GET path` at `address`.
+/// Sends `GET path` to `address` and returns the response.
 ///
 /// # Errors
-/// Nobody listens, or no whole answer came within a minute.
+/// Fails if the connection fails, the server sends nothing for a minute, or the response is malformed.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect_timeout(&address, DEADLINE)?;
     stream.set_read_timeout(Some(DEADLINE))?;

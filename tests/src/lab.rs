@@ -1,5 +1,5 @@
-//! Hosts of a test: network namespaces on a bridge of their own, with IPv6 addresses that exist nowhere else. Needs
-//! root and iproute2. Dropped, nothing of them remains.
+//! Simulated hosts for a test: network namespaces on a private bridge, with IPv6 addresses that are used nowhere else.
+//! Requires root and iproute2. The namespaces are removed on drop.
 
 use std::fs::File;
 use std::io;
@@ -17,21 +17,21 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::process;
 use crate::wait::until;
 
-/// After this time without an answer the packets of a connection were dropped; a refusal comes at once.
+/// Connect timeout after which the packets count as dropped. A refusal arrives immediately.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// How an attempt to connect went.
+/// The result of a connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// Somebody listens.
+    /// The connection was accepted.
     Open,
-    /// Nobody listens.
+    /// The connection was refused, because nothing listens on the port.
     Refused,
-    /// No answer at all.
+    /// The attempt timed out without any response.
     Dropped,
 }
 
-/// A bridge with hosts on it.
+/// A bridge and the simulated hosts attached to it.
 #[derive(Debug)]
 pub struct Lab {
     name: String,
@@ -39,10 +39,10 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// `hosts` hosts, numbered from 1.
+    /// Creates a bridge with `hosts` hosts, numbered from 1.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if an `ip` command fails.
     pub fn new(hosts: usize) -> anyhow::Result<Self> {
         static LABS: AtomicUsize = AtomicUsize::new(0);
         static SWEPT: Once = Once::new();
@@ -59,20 +59,20 @@ impl Lab {
         Ok(lab)
     }
 
-    /// One host more; its number.
+    /// Adds a host and returns its number.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if an `ip` command fails.
     pub fn join(&self) -> anyhow::Result<usize> {
         let n = self.hosts.fetch_add(1, Ordering::Relaxed) + 1;
         self.add(n)?;
         Ok(n)
     }
 
-    /// Takes host `n` away: whatever runs there is killed.
+    /// Kills all processes on host `n` and removes the host.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn leave(&self, n: usize) -> anyhow::Result<()> {
         let host = self.host(n);
         until(&format!("nothing runs on {host}"), || {
@@ -84,19 +84,19 @@ impl Lab {
         ip(&["netns", "del", &host]).map(drop)
     }
 
-    /// Gives host `n` one address more, in a network that all hosts are in.
+    /// Adds an address to host `n`. The prefix should cover a network that all hosts are in.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn address_more(&self, n: usize, address: Ipv6Addr, prefix: u8) -> anyhow::Result<()> {
         let address = format!("{address}/{prefix}");
         ip(&["-n", &self.host(n), "-6", "addr", "add", &address, "dev", "eth0", "nodad"]).map(drop)
     }
 
-    /// Lets host `n` believe that all the world is behind its cable.
+    /// Adds a default IPv6 route through the bridge to host `n`.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn route_everything(&self, n: usize) -> anyhow::Result<()> {
         ip(&["-n", &self.host(n), "-6", "route", "add", "default", "dev", "eth0"]).map(drop)
     }
@@ -105,7 +105,7 @@ impl Lab {
         let (switch, host, port) = (self.switch(), self.host(n), format!("p{n}"));
         ip(&["netns", "add", &host])?;
         ip(&["-n", &host, "link", "set", "lo", "up"])?;
-        // Made inside the switch's namespace, so that no name meets one of this machine's.
+        // Create the veth pair inside the switch's namespace, so that its names cannot collide with real interfaces.
         ip(&["-n", &switch, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &host])?;
         ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"])?;
         let address = format!("{}/64", self.address(n));
@@ -113,10 +113,10 @@ impl Lab {
         ip(&["-n", &host, "link", "set", "eth0", "up"]).map(drop)
     }
 
-    /// Connects from host `n`, and says how it went.
+    /// Attempts a TCP connection from host `n` and returns the result.
     ///
     /// # Panics
-    /// If the host is not there.
+    /// Panics if the host does not exist, or on an error other than a refusal or a timeout.
     #[must_use]
     pub fn reach(&self, n: usize, to: impl Into<SocketAddr>) -> Reach {
         let to = to.into();
@@ -128,29 +128,30 @@ impl Lab {
         }
     }
 
-    /// Listens on host `n`: the kernel answers whoever connects.
+    /// Opens a TCP listener on host `n`. The kernel completes connections even if they are never accepted.
     ///
     /// # Panics
-    /// If the host is not there or the address is taken.
+    /// Panics if the host does not exist or the address is in use.
     #[must_use]
     pub fn listen(&self, n: usize, at: impl Into<SocketAddr>) -> TcpListener {
         let at = at.into();
         self.inside(n, move || TcpListener::bind(at)).expect("the address is free")
     }
 
-    /// Runs a program on host `n`; what it printed.
+    /// Runs a command on host `n` and returns its stdout.
     ///
     /// # Errors
-    /// What the program says.
+    /// Fails with the command's stderr if it does not succeed.
     pub fn run(&self, n: usize, command: &[&str]) -> anyhow::Result<String> {
         let host = self.host(n);
         ip(&[&["netns", "exec", &host], command].concat())
     }
 
-    /// Carries out `work` in a thread on host `n`; a socket stays there, and so do the threads that it starts.
+    /// Runs `work` on a thread in the namespace of host `n`. Sockets and threads that it creates stay in that
+    /// namespace.
     ///
     /// # Panics
-    /// If the host is not there.
+    /// Panics if the host does not exist.
     pub fn inside<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
         on(&self.host(n), work)
     }
@@ -159,31 +160,31 @@ impl Lab {
         format!("{}-sw", self.name)
     }
 
-    /// The namespace of host `n`.
+    /// Returns the name of the network namespace of host `n`.
     #[must_use]
     pub fn host(&self, n: usize) -> String {
         format!("{}-h{n}", self.name)
     }
 
-    /// The address of host `n`.
+    /// Returns the address of host `n`.
     #[must_use]
     pub fn address(&self, n: usize) -> Ipv6Addr {
         let last = u16::try_from(n).unwrap_or(u16::MAX);
         Ipv6Addr::new(0xfd5a, 0xf0e5, 0x7, 0, 0, 0, 0, last)
     }
 
-    /// Pulls host `n`'s plug.
+    /// Disconnects host `n` from the bridge.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn cut(&self, n: usize) -> anyhow::Result<()> {
         ip(&["-n", &self.switch(), "link", "set", &format!("p{n}"), "down"]).map(drop)
     }
 
-    /// Puts it back.
+    /// Reconnects host `n` to the bridge.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn connect(&self, n: usize) -> anyhow::Result<()> {
         ip(&["-n", &self.switch(), "link", "set", &format!("p{n}"), "up"]).map(drop)
     }
@@ -198,13 +199,13 @@ impl Drop for Lab {
     }
 }
 
-/// Takes away the names of hosts whose tests were killed before they could.
+/// Deletes the namespaces left behind by test processes that were killed before they could clean up.
 fn sweep() {
     let named = ip(&["netns", "list"]).unwrap_or_default();
     let names = named.lines().filter_map(|line| line.split_whitespace().next());
     for name in names {
         let pid = name.strip_prefix("fl").and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
-        // Of our own number there is none yet: it was another's before.
+        // This process has not created any namespace yet, so one with its pid belongs to an earlier process.
         if pid.is_some_and(|pid| pid == std::process::id() || !process::runs(pid)) {
             let _ = ip(&["netns", "del", name]);
         }
@@ -218,7 +219,7 @@ fn ip(args: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// As [`Lab::inside`], on the host of this name.
+/// Runs `work` like [`Lab::inside`], in the network namespace named `host`.
 pub(crate) fn on<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
     let namespace = File::open(format!("/run/netns/{host}")).expect("the host is there");
     std::thread::scope(|scope| {

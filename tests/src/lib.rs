@@ -1,6 +1,6 @@
-//! The test kit: agents with everything they need in a directory of their own, real nats-servers, a file system
-//! that hangs, a stand-in for NimsForest, and a fake of Hetzner Cloud
-//! with simulated machines behind it. Whatever a test starts ends with the test.
+//! The test kit: agents that run in their own directories, real nats-servers, a file system that can hang, a fake
+//! NimsForest, and a fake Hetzner Cloud with simulated machines. Everything that a test starts is stopped when the test
+//! ends.
 
 pub mod apache;
 pub mod bounded;

@@ -1,6 +1,6 @@
-//! What of an agent's log is shown where a test fails.
+//! Selects the part of an agent's log to show when a test fails.
 
-/// These come by the dozen at each start, or beside a dead node, and would be all there is.
+/// Messages that appear by the dozen at each start or while a peer is down, and would crowd out everything else.
 const CHATTER: [&str; 5] = [
     "connect to route",
     "Route connection",
@@ -9,8 +9,10 @@ const CHATTER: [&str; 5] = [
     "handshake error: EOF",
 ];
 
-/// The last 200 lines that tell something. A server says forty as it starts, and what went wrong before that is worth more:
-/// its routine is kept among the last 30 alone.
+/// Returns the last 200 relevant lines of `log`.
+///
+/// A server logs about 40 routine lines at startup, and earlier errors matter more. Routine lines are therefore kept
+/// only if they are among the last 30.
 #[must_use]
 pub fn news(log: &str) -> String {
     let is_routine = |line: &str| line.contains("[INF]") && !line.contains("leader");

@@ -16,7 +16,7 @@ pub const UNSUPPORTED_VERSION: &str = "2.11.11";
 /// Returns the path of the newest nats-server. Tests use it unless they need a particular version.
 ///
 /// # Panics
-/// If the binary is not installed.
+/// Panics if the binary is not installed.
 #[must_use]
 pub fn server() -> PathBuf {
     pinned(NEWEST_VERSION, "make test")
@@ -25,7 +25,7 @@ pub fn server() -> PathBuf {
 /// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest embeds.
 ///
 /// # Panics
-/// If the binary is not installed.
+/// Panics if the binary is not installed.
 #[must_use]
 pub fn oldest_supported() -> PathBuf {
     pinned(OLDEST_SUPPORTED_VERSION, "make test")
@@ -34,7 +34,7 @@ pub fn oldest_supported() -> PathBuf {
 /// Returns the path of an unsupported nats-server. Its only use is to write a store for the import test.
 ///
 /// # Panics
-/// If the binary is not installed.
+/// Panics if the binary is not installed.
 #[must_use]
 pub fn legacy() -> PathBuf {
     pinned(LEGACY_VERSION, "make test-system")
@@ -43,7 +43,7 @@ pub fn legacy() -> PathBuf {
 /// Replaces `path` with a fake nats-server that prints [`UNSUPPORTED_VERSION`] and rejects every other argument.
 ///
 /// # Panics
-/// If the file cannot be written.
+/// Panics if the file cannot be written.
 pub fn write_unsupported(path: &Path) {
     let script = format!("#!/bin/sh\n[ \"$1\" = --version ] && echo 'nats-server: v{UNSUPPORTED_VERSION}'\n");
     programs::script(path, &script);

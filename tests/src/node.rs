@@ -1,5 +1,5 @@
-//! One node: an agent with its config, its directories and its engine below a directory of its own, on a loopback
-//! address of its own, so that standard ports never meet.
+//! A test node: an agent whose configuration, state and engine data are in one temporary directory. Each node has its
+//! own loopback address, so nodes can use the standard ports without conflicts.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -15,7 +15,7 @@ pub use crate::programs::built;
 use crate::wait::{until, until_value};
 use crate::{bounded, lab, process};
 
-/// A node being described; [`NodeBuilder::start`] makes it real.
+/// A builder for a test node. [`NodeBuilder::start`] creates and starts the node.
 #[derive(Debug)]
 pub struct NodeBuilder {
     id: String,
@@ -32,29 +32,29 @@ pub struct NodeBuilder {
     auto: bool,
 }
 
-/// A node with its agent; dropped, it ends agent and engine.
+/// A test node and its agent. The agent and the engine are killed on drop.
 #[derive(Debug)]
 pub struct Node {
     /// The node's id.
     pub id: String,
-    /// Its loopback address.
+    /// The node's loopback address.
     pub ip: Ipv4Addr,
-    /// Everything it has lies below.
+    /// The directory that contains the node's files.
     pub dir: TempDir,
-    /// Its registry.
+    /// The path of the registry file.
     pub registry: PathBuf,
     environment: Vec<(String, String)>,
     binary: PathBuf,
     host: Option<String>,
     agent: Option<Child>,
-    /// Keeps the address from others.
+    /// Reserves the address against other tests.
     _claim: UdpSocket,
 }
 
-/// The port by which nodes claim their addresses; nothing else uses it.
+/// The UDP port that nodes bind to reserve their addresses. Nothing else uses it.
 const CLAIMS: u16 = 8224;
 
-/// Describes the node `id` of forest `grove`, with this engine.
+/// Returns a builder for the node `id` of the forest `grove`, with the engine binary `engine`.
 #[must_use]
 pub fn node(id: &str, engine: &Path) -> NodeBuilder {
     NodeBuilder {
@@ -65,7 +65,7 @@ pub fn node(id: &str, engine: &Path) -> NodeBuilder {
         poll_interval: "500ms",
         extra: String::new(),
         given: String::new(),
-        // Of this very machine no test may change a rule.
+        // Tests must never change the firewall of the machine that runs them.
         firewall: "{ manage: false }",
         environment: Vec::new(),
         binary: agent_binary(),
@@ -75,28 +75,28 @@ pub fn node(id: &str, engine: &Path) -> NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// Another kind of engine.
+    /// Sets `engine.kind`. The default is `nats-server`.
     #[must_use]
     pub fn kind(mut self, kind: &'static str) -> Self {
         self.kind = kind;
         self
     }
 
-    /// A registry shared with other nodes.
+    /// Sets the registry path, so that several nodes can share one registry.
     #[must_use]
     pub fn registry(mut self, path: impl Into<PathBuf>) -> Self {
         self.registry = Some(path.into());
         self
     }
 
-    /// Another `poll_interval` than that of tests, half a second.
+    /// Sets `poll_interval`. The default in tests is 500 ms.
     #[must_use]
     pub fn poll_interval(mut self, interval: &'static str) -> Self {
         self.poll_interval = interval;
         self
     }
 
-    /// More lines for agent.yaml.
+    /// Appends lines to `agent.yaml`.
     #[must_use]
     pub fn config(mut self, lines: &str) -> Self {
         self.extra.push_str(lines);
@@ -104,53 +104,56 @@ impl NodeBuilder {
         self
     }
 
-    /// More lines below `engine:` of agent.yaml.
+    /// Appends a line to the `engine:` section of `agent.yaml`.
     #[must_use]
     pub fn given(mut self, line: &str) -> Self {
         self.given.push_str(&format!("  {line}\n"));
         self
     }
 
-    /// Another `firewall:`. Only for a node on a host of its own, or one that finds no nft.
+    /// Sets the `firewall:` section. Use it only for a node in its own network namespace, or one that cannot find
+    /// `nft`.
     #[must_use]
     pub fn firewall(mut self, firewall: &'static str) -> Self {
         self.firewall = firewall;
         self
     }
 
-    /// A host of its own: a network namespace and the address it has there; the ports are the standard ones.
+    /// Runs the node in the network namespace `namespace`, with `address` and the standard ports.
     #[must_use]
     pub fn host(mut self, namespace: &str, address: Ipv6Addr) -> Self {
         self.host = Some((namespace.to_owned(), address));
         self
     }
 
-    /// On its host it finds its address itself.
+    /// Makes a node in its own network namespace detect its address (`address: auto`).
     #[must_use]
     pub fn auto(mut self) -> Self {
         self.auto = true;
         self
     }
 
-    /// A variable for the agent's environment.
+    /// Sets an environment variable for the agent.
     #[must_use]
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Its agent takes away the lease of a registry's silent holder after so many ms: a minute for people, seconds in
-    /// tests, but more than a loaded machine keeps a holder waiting.
+    /// Makes the agent break the registry lease of an unresponsive holder after `stale` milliseconds.
+    ///
+    /// The production timeout is one minute. Tests use a few seconds, which must exceed the time for which a loaded
+    /// machine can stall a holder.
     #[must_use]
     pub fn impatient(mut self, stale: u32) -> Self {
         self.binary = built("impatient-agent");
         self.env("STALE_MS", &stale.to_string())
     }
 
-    /// Writes everything that the agent needs, and does not start it.
+    /// Writes the agent's files without starting it.
     ///
     /// # Panics
-    /// If the directory cannot be made.
+    /// Panics if the directory cannot be created.
     #[must_use]
     pub fn prepare(self) -> Node {
         let dir = tempfile::Builder::new().prefix("forest-").tempdir().expect("a temp directory");
@@ -193,10 +196,10 @@ impl NodeBuilder {
         }
     }
 
-    /// Writes everything and starts the agent.
+    /// Writes the agent's files and starts it.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the agent cannot be started.
     #[must_use]
     pub fn start(self) -> Node {
         let mut node = self.prepare();
@@ -216,7 +219,7 @@ fn listen(ip: Ipv4Addr) -> String {
 pub fn claim_address() -> (Ipv4Addr, UdpSocket) {
     loop {
         let [a, b, c] = rand::random::<[u8; 3]>();
-        // Neither 127.0.x.y, where people's own servers are, nor a network's first or last address.
+        // Avoid 127.0.x.y, where a developer's own servers listen, and the first and last addresses of a network.
         let ip = Ipv4Addr::new(127, a.max(1), b, c.clamp(2, 254));
         if let Ok(claim) = UdpSocket::bind((ip, CLAIMS)) {
             return (ip, claim);
@@ -224,7 +227,7 @@ pub fn claim_address() -> (Ipv4Addr, UdpSocket) {
     }
 }
 
-/// Faults that tests bring about, of which `morpheus doctor` names the reason first.
+/// Reason codes of faults that tests cause and that `morpheus doctor` must report as its first finding.
 const FIRST_OF_ALL: [&str; 19] = [
     "data_dir",
     "engine_crash_loop",
@@ -247,29 +250,29 @@ const FIRST_OF_ALL: [&str; 19] = [
     "store_other",
 ];
 
-/// The forest-agent that was built with these tests.
+/// Returns the path of the forest-agent binary from the same build as the tests.
 ///
 /// # Panics
-/// If it was not built.
+/// Panics if the binary has not been built.
 #[must_use]
 pub fn agent_binary() -> PathBuf {
     built("forest-agent")
 }
 
 impl Node {
-    /// A path below the node's directory.
+    /// Returns the path of `name` in the node's directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// A command of the agent, with the node's config.
+    /// Returns an agent command that uses the node's configuration.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
         self.command_of(&self.binary, args)
     }
 
-    /// The same of the agent at `binary`.
+    /// Returns a command for the agent binary at `binary` that uses the node's configuration.
     #[must_use]
     pub fn command_of(&self, binary: &Path, args: &[&str]) -> Command {
         let mut command = match &self.host {
@@ -285,27 +288,27 @@ impl Node {
         command
     }
 
-    /// Runs a command of the agent to its end.
+    /// Runs an agent command to completion.
     ///
     /// # Panics
-    /// If it cannot be run, or hangs.
+    /// Panics if the command cannot be started or hangs.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> Output {
         bounded::output(&mut self.command(args))
     }
 
-    /// Starts the agent; its log goes to `agent.log`.
+    /// Starts the agent, with its log appended to `agent.log`.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the agent cannot be started.
     pub fn start(&mut self) {
         self.start_with(&self.binary.clone());
     }
 
-    /// Starts the agent from another file.
+    /// Starts the agent from the binary at `binary`.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the agent cannot be started.
     pub fn start_with(&mut self, binary: &Path) {
         let log =
             fs::OpenOptions::new().create(true).append(true).open(self.path("agent.log")).expect("agent.log");
@@ -314,64 +317,66 @@ impl Node {
         self.agent = Some(child.expect("the agent can be started"));
     }
 
-    /// The agent's pid.
+    /// Returns the agent's pid.
     ///
     /// # Panics
-    /// If it was not started.
+    /// Panics if the agent has not been started.
     #[must_use]
     pub fn agent_pid(&self) -> u32 {
         self.agent.as_ref().expect("the agent was started").id()
     }
 
-    /// Where clients connect.
+    /// Returns the address of the NATS client port.
     #[must_use]
     pub fn client_address(&self) -> SocketAddr {
         (self.ip, 4222).into()
     }
 
-    /// Where its health is.
+    /// Returns the address of the agent's health endpoint.
     #[must_use]
     pub fn health_address(&self) -> SocketAddr {
         (self.ip, 8223).into()
     }
 
-    /// Asks the agent; `None` while nobody answers.
+    /// Sends `GET path` to the agent. Returns `None` if it does not respond.
     #[must_use]
     pub fn get(&self, path: &str) -> Option<Answer> {
         http::get(self.health_address(), path).ok()
     }
 
-    /// Waits until `path` is answered with `code`. What is well may be doubted for a moment on a loaded machine,
-    /// where a look at the engine finds no time.
+    /// Waits until `path` responds with the status `code`. On a loaded machine, a healthy node can briefly look
+    /// unhealthy because an engine probe times out.
     #[track_caller]
     pub fn until_code(&self, path: &str, code: u16) -> Answer {
         until(&format!("{path} answers {code}"), || self.get(path).filter(|answer| answer.code == code))
     }
 
-    /// Waits until a command of the agent succeeds, for the same reason.
+    /// Retries an agent command until it succeeds, because a healthy node can briefly look unhealthy under load.
     #[track_caller]
     pub fn until_succeeds(&self, args: &[&str]) {
         until(&format!("{args:?} succeeds"), || self.run(args).status.success().then_some(()));
     }
 
-    /// The health report, or null.
+    /// Returns the health report, or null if the agent does not respond.
     #[must_use]
     pub fn health(&self) -> Value {
         if let Some(host) = &self.host {
-            // Not by `status`, to which an agent that is silent for two seconds is none.
+            // Do not use the `status` command, which treats an agent as absent after two seconds without a response.
             let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 8223));
             return lab::on(host, || http::get(at, "/health")).map_or(Value::Null, |answer| answer.json());
         }
         self.get("/health").map_or(Value::Null, |answer| answer.json())
     }
 
-    /// One check of the report, or null.
+    /// Returns the check `key` of the health report, or null.
     #[must_use]
     pub fn check(&self, key: &str) -> Value {
         self.health()["checks"][key][0].clone()
     }
 
-    /// Waits until `key` has this reason. Of a lone node `morpheus doctor` names it before all else, where it can know of it.
+    /// Waits until the check `key` reports `reason`, and returns the check.
+    ///
+    /// For a single-node forest and a reason that `morpheus doctor` can see, also waits until doctor reports it first.
     #[track_caller]
     pub fn until_reason(&self, key: &str, reason: &str) -> Value {
         let check = until_value(
@@ -380,7 +385,7 @@ impl Node {
             |check| check["reason"] == reason,
         );
         if self.host.is_none() && FIRST_OF_ALL.contains(&reason) && self.is_alone() {
-            // It is killed soon, and a busy machine's doctor may come too late for that.
+            // An engine that ignores SIGTERM is soon killed, so on a busy machine doctor may miss that state.
             let is_over = || reason == "engine_ignores_term" && self.check(key)["reason"] != reason;
             until_value(
                 &format!("doctor names {reason} first"),
@@ -391,7 +396,7 @@ impl Node {
         check
     }
 
-    /// Does the registry have an entry of this very node, and no other?
+    /// Returns whether this node is the forest's only registry entry.
     fn is_alone(&self) -> bool {
         let registry = fs::read(&self.registry).unwrap_or_default();
         let registry: Value = serde_json::from_slice(&registry).unwrap_or_default();
@@ -400,7 +405,8 @@ impl Node {
             .is_some_and(|nodes| nodes.len() == 1 && nodes[0]["id"] == *self.id)
     }
 
-    /// What `morpheus doctor` calls most urgent, on a laptop that has the registry alone; null: nothing.
+    /// Returns the first finding of `morpheus doctor`, or null if there is none. The CLI is configured with only the
+    /// registry.
     fn doctor(&self) -> Value {
         let config = self.path("morpheus.yaml");
         let text = format!("registry:\n  type: local\n  path: {}\n", self.registry.display());
@@ -412,13 +418,13 @@ impl Node {
         serde_json::from_slice::<Value>(&told).unwrap_or_default()["findings"][0].clone()
     }
 
-    /// Waits until the whole report passes, and returns it.
+    /// Waits until the health report has the status `pass`, and returns it.
     #[track_caller]
     pub fn until_pass(&self) -> Value {
         until_value(&format!("{} passes", self.id), || self.health(), |health| health["status"] == "pass")
     }
 
-    /// The engine's pid, once it has one.
+    /// Waits until the engine is running and returns its pid.
     #[track_caller]
     pub fn engine_pid(&self) -> u32 {
         until(&format!("{} has an engine", self.id), || {
@@ -426,15 +432,15 @@ impl Node {
         })
     }
 
-    /// Sends the agent a signal.
+    /// Sends a signal to the agent.
     pub fn signal(&self, signal: Signal) {
         process::signal(self.agent_pid(), signal);
     }
 
-    /// Waits for the agent's end; `None` for one that a signal ended.
+    /// Waits for the agent to exit and returns its exit code, or `None` if a signal killed it.
     ///
     /// # Panics
-    /// If it does not end.
+    /// Panics if the agent does not exit before the timeout.
     #[track_caller]
     pub fn ended(&mut self) -> Option<i32> {
         let agent = self.agent.as_mut().expect("the agent was started");
@@ -443,20 +449,20 @@ impl Node {
         status.code()
     }
 
-    /// Ends the agent as systemd would.
+    /// Stops the agent with SIGTERM, as systemd would, and returns its exit code.
     #[track_caller]
     pub fn stop(&mut self) -> Option<i32> {
         self.signal(Signal::TERM);
         self.ended()
     }
 
-    /// Everything that still runs for this node.
+    /// Returns the pid and command line of each running process of this node.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
         process::of_directory(self.dir.path())
     }
 
-    /// The agent's log so far.
+    /// Returns the agent's log so far.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.path("agent.log")).unwrap_or_default()
@@ -464,7 +470,7 @@ impl Node {
 }
 
 impl Node {
-    /// What a person would look at first, printed where a test fails.
+    /// Prints the health report and the end of the agent's log, to help diagnose a failed test.
     #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
     fn explain(&self) {
         let tail = crate::logs::news(&self.log());

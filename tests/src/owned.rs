@@ -1,4 +1,4 @@
-//! Whose files are that were written, and who may do what with them.
+//! Checks the owner and permissions of files that the binaries under test have written.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,7 +16,7 @@ use crate::bounded;
 /// The umask belongs to the whole process, so the test binary is started again for this test alone.
 ///
 /// # Panics
-/// If the test fails in that process.
+/// Panics if the test fails in that process.
 pub fn with_own_umask(test: impl FnOnce(fn())) {
     const IS_CHILD: &str = "FOREST_TEST_OPEN_UMASK";
     if std::env::var_os(IS_CHILD).is_some() {
@@ -31,11 +31,13 @@ pub fn with_own_umask(test: impl FnOnce(fn())) {
     assert!(output.status.success() && stdout.contains(" 1 passed"), "{}", stdout.replace('\n', "\n| "));
 }
 
-/// How many files and directories there are at `path` and below: all of this user, none writable by others, and none
-/// readable by others in which one of `secrets` stands.
+/// Checks `path` and everything below it, and returns the number of files and directories.
+///
+/// Each must be owned by the current user and not be writable by others. A file that contains one of `secrets` must not
+/// be readable by others.
 ///
 /// # Panics
-/// Naming those that are otherwise.
+/// Panics with a list of the entries that violate these rules.
 #[track_caller]
 pub fn check(path: &Path, secrets: &[String]) -> usize {
     let mut faults = Vec::new();
@@ -45,7 +47,7 @@ pub fn check(path: &Path, secrets: &[String]) -> usize {
 }
 
 fn walk(path: &Path, secrets: &[String], faults: &mut Vec<String>) -> usize {
-    // What comes and goes meanwhile is looked at while it is there.
+    // Skip symlinks, and files that were deleted during the walk.
     let Some(meta) = path.symlink_metadata().ok().filter(|meta| !meta.is_symlink()) else { return 0 };
     let mode = meta.mode() & 0o7777;
     let holds = |secret: &String| {

@@ -1,23 +1,23 @@
-//! Ports that are a test's own. One that the kernel says is free, and that is let go again, is anybody's: a
-//! connection going out takes it, or another test.
+//! Reserves TCP ports for a test. An ephemeral port that is bound and released again is not safe, because an outgoing
+//! connection or another test can take it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 
-/// A TCP port of this machine at which nobody listens, kept from other tests until this is dropped.
+/// A free local TCP port, reserved against other tests until this value is dropped.
 #[derive(Debug)]
 pub struct Port {
-    /// Its number, below those that the kernel hands out.
+    /// The port number, which is below the kernel's ephemeral range.
     pub number: u16,
-    /// Who has the UDP port has the TCP port of the same number.
+    /// By convention, the test that binds a UDP port owns the TCP port with the same number.
     _claim: UdpSocket,
 }
 
-/// Claims a port.
+/// Reserves a free port.
 #[must_use]
 pub fn claim() -> Port {
     loop {
-        // Above these are the fixed ports that the engine's tests use, each at an address of its own.
+        // Higher numbers are the fixed ports of the engine tests, each of which uses its own address.
         let number = rand::random_range(10_000..24_000);
         let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else { continue };
         let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -27,7 +27,7 @@ pub fn claim() -> Port {
     }
 }
 
-/// A family of addresses that the machine does not have is no obstacle.
+/// Returns whether the port is unused on `ip`. An unsupported address family counts as free.
 fn is_free(ip: IpAddr, port: u16) -> bool {
     TcpListener::bind((ip, port)).map_or_else(|err| err.kind() != io::ErrorKind::AddrInUse, |_| true)
 }

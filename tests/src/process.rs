@@ -1,57 +1,60 @@
-//! Processes of a test: looked at through /proc, signalled by pid, and ended with the test.
+//! Inspects a test's processes through `/proc` and sends signals to them.
 
 use std::fs;
 use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Does a process with this pid run? A zombie does not.
+/// Returns whether the process is running. A zombie is not.
 #[must_use]
 pub fn runs(pid: u32) -> bool {
     state(pid).is_some_and(|state| state != 'Z' && state != 'X')
 }
 
-/// Its state letter, `None` once it is gone.
+/// Returns the process's state letter, or `None` if it does not exist.
 #[must_use]
 pub fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// How many threads it has.
+/// Returns the number of threads in the process.
 #[must_use]
 pub fn threads(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count)
 }
 
-/// Its resident memory in bytes; 0 once it is gone.
+/// Returns the process's resident memory in bytes, or 0 if it does not exist.
 #[must_use]
 pub fn memory(pid: u32) -> u64 {
     status(pid, "VmRSS:") << 10
 }
 
-/// The most memory that it ever had resident, in KiB. A later reading may be lower: the kernel tells the greater of a
-/// mark and what is resident now, and does not move the mark each time it takes pages away.
+/// Returns the process's peak resident memory, in KiB.
+///
+/// A later reading may be lower. The kernel reports the greater of a high-water mark and the current value, and does
+/// not update the mark every time it reclaims pages.
 #[must_use]
 pub fn peak_memory(pid: u32) -> u64 {
     status(pid, "VmHWM:")
 }
 
-/// A figure of /proc/PID/status, in KiB; 0 once the process is gone.
+/// Returns a value from `/proc/PID/status` in KiB, or 0 if the process does not exist.
 fn status(pid: u32, key: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let figure = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
     figure.trim().trim_end_matches(" kB").parse().unwrap_or_default()
 }
 
-/// Sends a signal; a process that is gone is no error.
+/// Sends a signal. Does nothing if the process does not exist.
 pub fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// All processes whose command line or environment names `dir`: what a test's agents left behind.
+/// Returns the pid and command line of every other process whose command line or environment contains `dir`. This finds
+/// the processes that a test's agents left behind.
 #[must_use]
 pub fn of_directory(dir: &Path) -> Vec<(u32, String)> {
     let name = dir.to_string_lossy().into_owned();
@@ -71,7 +74,8 @@ pub fn of_directory(dir: &Path) -> Vec<(u32, String)> {
         .collect()
 }
 
-/// When it was started, in the kernel's ticks since boot: with the pid it names one process for ever.
+/// Returns the process's start time in clock ticks since boot. Together with the pid, it identifies a process even if
+/// the pid is reused.
 #[must_use]
 pub fn start(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

@@ -1,15 +1,15 @@
-//! Executables: those that were built, and those that a test makes. Each of these is
-//! written by a process of its own: what this process has open for writing
-//! is open as well in every child that another thread is just starting, and the kernel executes no file that
-//! anybody has open for writing ("text file busy").
+//! Locates built binaries and writes executables for tests.
+//!
+//! Executables are written by a separate process. A file that this process has open for writing is also open in every
+//! child that another thread is just spawning, and the kernel refuses to execute such a file ("text file busy").
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Returns the path of a program from the same build as the caller.
+/// Returns the path of a binary from the same build as the caller.
 ///
 /// # Panics
-/// If it was not built.
+/// Panics if the binary has not been built.
 #[must_use]
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the test has a path");
@@ -18,18 +18,18 @@ pub fn built(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Puts a script in place of whatever is at `path`.
+/// Atomically replaces `path` with an executable script.
 ///
 /// # Panics
-/// If it cannot be written.
+/// Panics if the script cannot be written.
 pub fn script(path: &Path, text: &str) {
     put(path, "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", text.as_ref());
 }
 
-/// Puts a copy of the executable `from` in place of whatever is at `path`.
+/// Atomically replaces `path` with a copy of the executable `from`.
 ///
 /// # Panics
-/// If it cannot be copied.
+/// Panics if the file cannot be copied.
 pub fn copy(from: &Path, path: &Path) {
     put(path, "cp \"$3\" \"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", from.as_ref());
 }

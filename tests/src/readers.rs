@@ -1,38 +1,38 @@
-//! Readers of a registry that others write: what they see, counted.
+//! Reads a registry while other processes write it, and counts the outcomes.
 
 use forest_core::registry::{Door, Files, Limits, ReadError, Registry, SystemClock, read};
 use serde::{Deserialize, Serialize};
 
-/// What reading came to.
+/// The number of reads with each outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readings {
-    /// Whole registries.
+    /// Reads that returned a complete registry.
     pub whole: u32,
-    /// Texts that were no registry, again and again.
+    /// Reads that returned a corrupt document even after retries.
     pub torn: u32,
-    /// No file.
+    /// Reads that found no registry file.
     pub missing: u32,
-    /// The directory or the server did not answer.
+    /// Reads that failed because the directory or the server was not accessible.
     pub failed: u32,
-    /// What the last failure said.
+    /// The message of the last error.
     pub last: Option<String>,
 }
 
-/// One reading.
+/// The outcome of one read.
 #[derive(Debug)]
 pub enum Reading {
-    /// A whole registry.
+    /// The read returned a complete registry.
     Whole,
-    /// No registry.
+    /// The document was corrupt. Holds the error message.
     Torn(String),
-    /// No file.
+    /// The registry file does not exist.
     Missing,
-    /// No answer.
+    /// The backend failed. Holds the error message.
     Failed(String),
 }
 
 impl Readings {
-    /// Counts one.
+    /// Counts the outcome of one read.
     pub fn note(&mut self, reading: Reading) {
         match reading {
             Reading::Whole => self.whole += 1,
@@ -49,7 +49,7 @@ impl Readings {
     }
 }
 
-/// Reads as every program of ours does.
+/// Reads the registry once, with the same algorithm as the agent and the CLI.
 pub fn read_once<D: Door, E: std::fmt::Display>(open: impl Fn() -> Result<D, E>) -> Reading {
     let door = match open() {
         Ok(door) => door,

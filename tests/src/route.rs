@@ -1,5 +1,5 @@
-//! Servers of nobody's that want to be among a forest's own: with the forest's certificates, as one would who has
-//! them, or with other ones.
+//! Helpers for rogue servers that try to join a forest, either with certificates from the forest's CA or with foreign
+//! ones.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -15,24 +15,24 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// Of a node that no test has.
+/// The rogue server's node name, which no test node uses.
 const NAME: &str = "nobody";
 
-/// What `authority` says of a server at `ip`, good for `lifetime` from `since` on.
+/// Issues a certificate for a server at `ip`, valid for `lifetime` starting at `since`.
 ///
 /// # Panics
-/// If it cannot.
+/// Panics if the certificate cannot be issued.
 #[must_use]
 pub fn certificate(authority: &Authority, ip: IpAddr, since: Timestamp, lifetime: Duration) -> Certificate {
     let (forest, node) = (&"grove".parse().expect("a forest"), &NAME.parse().expect("a node"));
     authority.issue(forest, node, &[ip], since, lifetime).expect("a certificate")
 }
 
-/// The lines of a nats-server's `cluster` by which its routes are encrypted; its files come to lie in `dir`. `known`:
-/// whose certificates it takes itself.
+/// Returns the `tls` block for a nats-server's `cluster` section, and writes its certificate files to `dir`. `known` is
+/// the CA that this server trusts.
 ///
 /// # Panics
-/// If the files cannot be written.
+/// Panics if the files cannot be written.
 #[must_use]
 pub fn tls(own: &Certificate, known: &Authority, dir: &Path) -> String {
     let (pem, ca) = (dir.join(format!("{NAME}.pem")), dir.join(format!("{NAME}-ca.pem")));
@@ -41,27 +41,28 @@ pub fn tls(own: &Certificate, known: &Authority, dir: &Path) -> String {
     format!("tls {{ cert_file: {pem:?}, key_file: {pem:?}, ca_file: {ca:?}, verify: true, timeout: 5 }}")
 }
 
-/// The same for a server that has what the forest's own have.
+/// Returns the `tls` block for a server that has a valid certificate from the forest's CA.
 ///
 /// # Panics
-/// As [`tls`]; if the forest has no authority.
+/// Panics if [`tls`] does, or if the forest has no CA.
 #[must_use]
 pub fn as_one_of(record: &Record, ip: IpAddr, dir: &Path) -> String {
     let authority = record.authority.as_ref().expect("an authority");
     tls(&certificate(authority, ip, Timestamp::now(), LIFETIME), authority, dir)
 }
 
-/// Both ways.
+/// A bidirectional byte stream.
 pub trait Stream: Read + Write {}
 impl<T: Read + Write> Stream for T {}
 
-/// Dials a cluster port as a server of the forest does, encrypted where that is.
+/// Connects to a cluster port as a server of the forest would, with TLS if the forest has a CA. `patience` is the read
+/// timeout.
 ///
 /// # Errors
-/// Nobody listens there.
+/// Fails if the TCP connection cannot be established.
 ///
 /// # Panics
-/// If the forest's certificates are of no use.
+/// Panics if the forest's certificates are invalid.
 pub fn dial(at: SocketAddr, record: &Record, patience: Duration) -> io::Result<Box<dyn Stream>> {
     let stream = TcpStream::connect(at)?;
     stream.set_read_timeout(Some(patience))?;

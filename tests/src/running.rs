@@ -1,4 +1,4 @@
-//! A process that a test started: its log, its end, and the promise that nothing of it outlives the test.
+//! A guard for a child process that captures its log and ensures that its process group does not outlive the test.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,10 +12,10 @@ use forest_core::health::LastExit;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
-/// A bound on waiting that only a hang reaches.
+/// Timeout for waiting on the child. Only a hang reaches it.
 pub const HANG: Duration = Duration::from_secs(60);
 
-/// A child in a process group of its own, its output in a file. Dropped, the whole group is killed.
+/// A child in its own process group, with its output in a log file. The whole group is killed on drop.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
@@ -23,10 +23,11 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts `command` with nothing of this process's environment but PATH, its output appended to `log`.
+    /// Starts `command` and appends its output to `log`. The child inherits only `PATH` from this process's
+    /// environment.
     ///
     /// # Errors
-    /// The log cannot be opened or the program not be started.
+    /// Fails if the log cannot be opened or the binary cannot be started.
     pub fn start(command: &Command, log: &Path) -> io::Result<Self> {
         let out = File::options().create(true).append(true).open(log)?;
         let child = std::process::Command::new(&command.program)
@@ -43,13 +44,13 @@ impl Running {
         Ok(Self { child, log: log.to_owned() })
     }
 
-    /// Its process id.
+    /// Returns the process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Every line of its log so far.
+    /// Returns all lines of the log so far.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         let bytes = fs::read(&self.log).unwrap_or_default();
@@ -59,16 +60,16 @@ impl Running {
     /// Sends `signal` to the process, not to its group.
     ///
     /// # Panics
-    /// It has been reaped already.
+    /// Panics if the process has already been reaped.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid()).ok().and_then(Pid::from_raw).expect("a pid");
         rustix::process::kill_process(pid, signal).expect("the child has not been reaped");
     }
 
-    /// Waits until it has ended.
+    /// Waits for the process to exit and returns its exit status.
     ///
     /// # Panics
-    /// It does not end within [`HANG`].
+    /// Panics if the process does not exit within [`HANG`].
     pub async fn ended(&mut self) -> LastExit {
         let begun = Instant::now();
         loop {
@@ -80,10 +81,10 @@ impl Running {
         }
     }
 
-    /// Does it still run?
+    /// Returns whether the process is still running.
     ///
     /// # Panics
-    /// The system cannot tell.
+    /// Panics if the status cannot be queried.
     pub fn runs(&mut self) -> bool {
         self.child.try_wait().expect("wait for a child").is_none()
     }
@@ -92,7 +93,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(group) = i32::try_from(self.pid()).ok().and_then(Pid::from_raw) {
-            // Gone already: as it should be.
+            // An error means that the group has already exited.
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
         }
         let _ = self.child.wait();

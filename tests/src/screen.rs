@@ -1,9 +1,9 @@
-//! What stands on a terminal's screen at last, after all that a program has drawn and wiped away.
+//! A minimal terminal emulator that computes the final screen contents from a command's output.
 
-/// The columns of a test's terminal.
+/// The width of the test terminal, in columns.
 pub const WIDTH: u16 = 100;
 
-/// The lines that are left of `shown`, without the blanks at their ends and without colours.
+/// Returns the lines that remain on screen after the output `shown`, without trailing spaces or colours.
 #[must_use]
 pub fn left(shown: &str) -> Vec<String> {
     let (mut rows, mut row, mut column) = (vec![Vec::new()], 0_usize, 0_usize);
@@ -30,7 +30,7 @@ pub fn left(shown: &str) -> Vec<String> {
                         (row, column) = (line.saturating_sub(1), place.saturating_sub(1));
                         rows.resize(rows.len().max(row + 1), Vec::new());
                     }
-                    // A screen of its own.
+                    // Entering or leaving the alternate screen.
                     Some('h' | 'l') if number == "?1049" => (rows, row, column) = (vec![Vec::new()], 0, 0),
                     Some('J') if number == "2" => rows.iter_mut().for_each(Vec::clear),
                     Some('A') => row = row.saturating_sub(count),
@@ -41,7 +41,7 @@ pub fn left(shown: &str) -> Vec<String> {
                         rows[row].truncate(column);
                         rows.truncate(row + 1);
                     }
-                    // Colours, and a cursor that is shown or not.
+                    // Ignore colours and cursor visibility.
                     _ => {}
                 }
             }
@@ -65,7 +65,7 @@ mod tests {
     use super::{WIDTH, left};
 
     #[test]
-    fn what_was_wiped_away_is_gone() {
+    fn erased_and_overwritten_text_is_not_on_the_final_screen() {
         assert_eq!(left("a\r\nb\r\n\u{1b}[1A\r\u{1b}[2Kc\r\n"), ["a", "c", ""]);
         assert_eq!(left("\u{1b}[32mpass\u{1b}[0m  x\rP"), ["Pass  x"]);
         assert_eq!(left("a\u{1b}[?1049h\u{1b}[2;3Hx\u{1b}[1;1Hy\u{1b}[2;4Hz"), ["y", "  xz"]);

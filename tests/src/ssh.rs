@@ -1,6 +1,7 @@
-//! Machines that somebody has already: each a host with namespaces and directories of its own, where a real sshd answers.
-//! A script takes systemd's place, as far as forest-agent asks it. Host 1 is whoever logs in. Needs root and
-//! openssh-server. Dropped, nothing of them remains.
+//! Simulated existing machines for the ssh provider. Each has its own namespaces and directories and runs a real sshd.
+//!
+//! A script emulates the parts of systemd that forest-agent uses. Host 1 is the operator's host. Requires root and
+//! openssh-server. Everything is removed on drop.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -16,12 +17,13 @@ use crate::node::built;
 use crate::programs::script;
 use crate::wait::until;
 
-/// The key exchange that ssh prefers costs more than most of the commands that it carries.
+/// The sshd configuration. It selects a cheap key exchange, because the default one takes longer than most of the
+/// remote commands.
 const SSHD: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\n\
                     KexAlgorithms curve25519-sha256\n\
                     PidFile none\nMaxStartups 100\nSetEnv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n";
 
-/// /run is empty after a boot, and whatever was installed starts.
+/// The boot script. It clears the runtime state in `/run` and starts the agent if it is installed.
 const BOOT: &str = "mount -t proc proc /proc
 rm -rf /run/units /run/forest-agent
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
@@ -29,7 +31,7 @@ export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 exec /usr/sbin/sshd -D -e -f /etc/ssh/sshd_config
 ";
 
-/// One main process a service, started again whenever it ends by itself.
+/// A fake `systemctl`. It runs one main process per service and restarts it when it exits, except with exit code 78.
 const SYSTEMCTL: &str = r#"#!/bin/sh
 for word; do
     case $word in --now) now=1 ;; -*) ;; *) if [ -n "$verb" ]; then unit=${word%.service}; else verb=$word; fi ;; esac
@@ -67,19 +69,19 @@ const JOURNALCTL: &str = r#"#!/bin/sh
 exec sed 's/["\]/\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
 "#;
 
-/// Such machines, numbered from 1, and who logs in to them as `m1`, `m2` and so on.
+/// A set of simulated machines, numbered from 1, and the operator's host, which reaches them as `m1`, `m2` and so on.
 pub struct Machines {
     machines: Vec<Machine>,
-    /// The home of whoever logs in.
+    /// The operator's home directory.
     pub home: TempDir,
     lab: Lab,
 }
 
 impl Machines {
-    /// So many, with nothing on them.
+    /// Starts `count` machines with nothing installed.
     ///
     /// # Panics
-    /// Without root, iproute2 or openssh-server.
+    /// Panics without root, iproute2 or openssh-server.
     #[must_use]
     pub fn new(count: usize) -> Self {
         let home = tempfile::Builder::new().prefix("laptop.").tempdir().expect("a home");
@@ -103,7 +105,7 @@ impl Machines {
             let _ = writeln!(known, "{ip} {}", key(&machine.path("etc/ssh/host_key")));
             let _ = writeln!(config, "Host m{n}\n  HostName {ip}\n  User root");
             fs::write(machine.path("etc/ssh/authorized_keys"), &public).expect("a key");
-            // Without one, root is taken to be locked out.
+            // Without a shadow entry, sshd treats the root account as locked.
             fs::write(machine.path("etc/shadow"), "root:*:1::::::\n").expect("a file");
             fs::write(machine.path("etc/ssh/sshd_config"), SSHD).expect("a configuration");
             script(&machine.path("usr-local-bin/systemctl"), SYSTEMCTL);
@@ -120,19 +122,20 @@ impl Machines {
         all
     }
 
-    /// A path in the home of whoever logs in.
+    /// Returns the path of `name` in the operator's home directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
 
-    /// Where a part of a machine's disk lies: `etc`, `opt`, `run`, `usr-local-bin`, `var-lib`, `mnt`, `root`.
+    /// Returns the host path of `name` on machine `n`. The top-level directories are `etc`, `opt`, `run`,
+    /// `usr-local-bin`, `var-lib`, `mnt` and `root`.
     #[must_use]
     pub fn disk(&self, n: usize, name: &str) -> PathBuf {
         self.machines[n - 1].path(name)
     }
 
-    /// Starts a machine that was off.
+    /// Boots machine `n`, which must be off.
     pub fn power_on(&mut self, n: usize) {
         let (host, machine) = (self.lab.host(n + 1), &mut self.machines[n - 1]);
         let root = machine.path("root").display().to_string();
@@ -141,19 +144,19 @@ impl Machines {
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }
 
-    /// Ends all that runs on a machine, at once.
+    /// Kills all processes on machine `n` at once.
     pub fn power_off(&mut self, n: usize) {
         self.machines[n - 1].kill();
     }
 
-    /// Runs a line of shell on a machine, over ssh.
+    /// Runs a shell command on machine `n` over ssh.
     #[must_use]
     pub fn run(&self, n: usize, line: &str) -> Said {
         let mut command = self.command("ssh");
         said(command.args(["-o", "BatchMode=yes", &format!("m{n}"), line]))
     }
 
-    /// morpheus, with nothing of the tester's environment.
+    /// Returns a morpheus command that inherits none of the test's environment.
     #[must_use]
     pub fn morpheus(&self, args: &[&str]) -> Command {
         let mut command = self.command(&built("morpheus").display().to_string());
@@ -161,7 +164,7 @@ impl Machines {
         command
     }
 
-    /// A program where people log in from, with nothing of the tester's environment.
+    /// Returns a command that runs `program` on the operator's host and inherits none of the test's environment.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
@@ -174,7 +177,7 @@ impl Machines {
     }
 }
 
-/// Makes a key at `path`; its public half.
+/// Generates an ssh key at `path` and returns the public key.
 fn key(path: &std::path::Path) -> String {
     let mut command = Command::new("ssh-keygen");
     let made = command.args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(path).status();

@@ -1,4 +1,4 @@
-//! What a stream holds of the numbered messages that a [`Publisher`](crate::client::Publisher) sent.
+//! Reads back the numbered messages that a [`Publisher`](crate::client::Publisher) sent to a stream.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -9,10 +9,11 @@ use tokio::time::sleep;
 
 use crate::wait::PATIENCE;
 
-/// Every number that the stream holds. A leader may just be replaced: what cannot be read is read again.
+/// Returns the numbers of all messages in the stream. Retries failed reads, because a leader election may be in
+/// progress.
 ///
 /// # Panics
-/// If it cannot be read until patience ends.
+/// Panics if the stream cannot be read before the timeout.
 pub async fn numbers(js: &Context, name: &str) -> HashSet<u64> {
     let begun = Instant::now();
     loop {
@@ -25,7 +26,7 @@ pub async fn numbers(js: &Context, name: &str) -> HashSet<u64> {
     }
 }
 
-/// What the stream's leader says of it and of its consumers.
+/// Returns the info of the stream and its consumers, for the failure message.
 async fn state_of(
     js: &Context,
     name: &str,

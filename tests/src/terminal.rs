@@ -1,4 +1,4 @@
-//! A person at a terminal: a command whose input and output are a pseudoterminal's, what it shows, and what is typed.
+//! Runs a command in a pseudoterminal, so that a test can read its screen and type input as an operator would.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -14,7 +14,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use crate::screen::{WIDTH, left};
 use crate::wait::until;
 
-/// A command at a terminal. Dropped, it is killed.
+/// A command that runs in a pseudoterminal. It is killed on drop.
 #[derive(Debug)]
 pub struct Terminal {
     child: Child,
@@ -24,10 +24,10 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Starts it.
+    /// Starts the command.
     ///
     /// # Panics
-    /// If there is no terminal, or it cannot be started.
+    /// Panics if no pseudoterminal is available or the command cannot be started.
     #[must_use]
     #[track_caller]
     pub fn start(command: &mut Command) -> Self {
@@ -41,7 +41,7 @@ impl Terminal {
         let its = File::options().read(true).write(true).open(path).expect("its other end");
         let end = || Stdio::from(its.try_clone().expect("its descriptor"));
         let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("it starts");
-        // Its end of the terminal is the child's alone: the last to close it ends what is read.
+        // Close our descriptors of the child's side, because reading ends only when the last one is closed.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let keyboard = File::from(ours);
         let (mut source, screen) = (keyboard.try_clone().expect("its descriptor"), Arc::default());
@@ -50,25 +50,25 @@ impl Terminal {
         Self { child, keyboard, screen, reader: Some(reader) }
     }
 
-    /// Its process.
+    /// Returns the process id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until `text` is on the screen.
+    /// Waits until the command's raw output contains `text`.
     ///
     /// # Panics
-    /// If it does not come.
+    /// Panics if the text does not appear before the timeout.
     #[track_caller]
     pub fn shows(&self, text: &str) {
         until(&format!("the terminal shows {text:?}"), || self.screen().contains(text).then_some(()));
     }
 
-    /// Waits until `text` is on the screen, or the command has ended: is it there?
+    /// Waits until the output contains `text` or the command exits. Returns whether the text appeared.
     ///
     /// # Panics
-    /// If neither comes.
+    /// Panics if neither happens before the timeout.
     #[track_caller]
     pub fn asks(&mut self, text: &str) -> bool {
         until(&format!("the terminal shows {text:?}, or the command ends"), || {
@@ -78,44 +78,44 @@ impl Terminal {
         })
     }
 
-    /// Types a line.
+    /// Types `line`, followed by Enter.
     ///
     /// # Panics
-    /// If the terminal takes none.
+    /// Panics if writing to the terminal fails.
     pub fn types(&mut self, line: &str) {
         self.presses(&format!("{line}\n"));
     }
 
-    /// Presses these keys alone.
+    /// Types `keys`, without Enter.
     ///
     /// # Panics
-    /// If the terminal takes none.
+    /// Panics if writing to the terminal fails.
     pub fn presses(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).expect("the terminal takes it");
     }
 
-    /// Waits until `text` stands on a screen that is drawn on as a whole.
+    /// Waits until the rendered screen contains `text`. Use it for full-screen interfaces.
     ///
     /// # Panics
-    /// If it does not come.
+    /// Panics if the text does not appear before the timeout.
     #[track_caller]
     pub fn draws(&self, text: &str) {
         let stands = || left(&self.screen()).iter().any(|line| line.contains(text));
         until(&format!("{text:?} stands on the screen"), || stands().then_some(()));
     }
 
-    /// Presses Ctrl-C. It is a signal only to a command whose own terminal this is (`setsid --ctty`).
+    /// Presses Ctrl-C. This sends SIGINT only if the terminal is the command's controlling terminal (`setsid --ctty`).
     ///
     /// # Panics
-    /// If the terminal takes nothing.
+    /// Panics if writing to the terminal fails.
     pub fn interrupts(&mut self) {
         self.keyboard.write_all(b"\x03").expect("the terminal takes it");
     }
 
-    /// How the command ends, and all that it showed.
+    /// Waits for the command to exit, and returns its exit status and all its output.
     ///
     /// # Panics
-    /// If it does not end.
+    /// Panics if the command does not exit before the timeout.
     #[must_use]
     #[track_caller]
     pub fn ended(mut self) -> (ExitStatus, String) {
@@ -132,7 +132,7 @@ impl Terminal {
     }
 }
 
-/// Until nobody has the other end open any more: an error, of a terminal.
+/// Reads until the other side is closed, which a pseudoterminal reports as an error.
 fn read_all(source: &mut File, shown: &Mutex<Vec<u8>>) {
     let mut bytes = [0; 4096];
     while let Ok(count @ 1..) = source.read(&mut bytes) {

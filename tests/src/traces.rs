@@ -1,12 +1,12 @@
-//! Looking for a text in every file of a directory: secrets that should be in none.
+//! Scans all files in a directory for leaked secrets.
 
 use std::fs;
 use std::path::Path;
 
-/// The files below `dir`, links not followed, in which one of `texts` stands.
+/// Returns the files below `dir` that contain one of `texts`. Symlinks are not followed.
 ///
 /// # Panics
-/// If the system does not tell what an entry is.
+/// Panics if the file type of an entry cannot be determined.
 #[must_use]
 pub fn files_with(dir: &Path, texts: &[&str]) -> Vec<String> {
     let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
@@ -16,7 +16,7 @@ pub fn files_with(dir: &Path, texts: &[&str]) -> Vec<String> {
             if kind.is_dir() {
                 dirs.push(path);
             } else if kind.is_file() {
-                // One that is gone meanwhile has nothing.
+                // A file that was deleted in the meantime counts as empty.
                 let bytes = fs::read(&path).unwrap_or_default();
                 let text = String::from_utf8_lossy(&bytes);
                 found

@@ -1,5 +1,4 @@
-//! A volume: a file system of its own that can be taken away from where it is mounted, and put back with what is in it.
-//! Needs root.
+//! A simulated volume: a file system that can be unmounted and mounted again with its contents intact. Requires root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,19 +6,19 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
-/// A volume. Dropped, nothing of it remains.
+/// A simulated volume. It is unmounted and its contents are discarded on drop.
 #[derive(Debug)]
 pub struct Volume {
-    /// Where it always is.
+    /// The backing tmpfs, which stays mounted.
     disk: PathBuf,
     at: PathBuf,
 }
 
 impl Volume {
-    /// An empty one, mounted at the directory `at`, which is made.
+    /// Creates an empty volume and mounts it at `at`. The directory is created if necessary.
     ///
     /// # Errors
-    /// It cannot be mounted.
+    /// Fails if the volume cannot be mounted.
     pub fn new(at: &Path) -> anyhow::Result<Self> {
         let mut disk = at.to_owned().into_os_string();
         disk.push(".disk");
@@ -32,19 +31,19 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Mounts it where it belongs.
+    /// Mounts the volume at its mountpoint.
     ///
     /// # Errors
-    /// It cannot be mounted.
+    /// Fails if the volume cannot be mounted.
     pub fn mount(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.at).with_context(|| format!("no {}", self.at.display()))?;
         mount_bind(&self.disk, &self.at).with_context(|| format!("failed to mount {}", self.at.display()))
     }
 
-    /// Takes it away from there; who has it open keeps it.
+    /// Unmounts the volume lazily, so that open files stay usable.
     ///
     /// # Errors
-    /// It is not mounted.
+    /// Fails if the volume is not mounted.
     pub fn unmount(&self) -> anyhow::Result<()> {
         unmount(&self.at, UnmountFlags::DETACH)
             .with_context(|| format!("{} is not mounted", self.at.display()))

@@ -1,28 +1,29 @@
-//! Waiting on a condition: with a bound that only says "it hangs", never "it is slow".
+//! Polls for conditions, with a timeout that is meant to detect hangs and not slowness.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The bound of every wait: far beyond what any machine needs, so that reaching it means a hang.
+/// Timeout for every wait. It is far longer than any machine needs, so reaching it means a hang.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Between two looks.
+/// The base poll interval.
 const PAUSE: Duration = Duration::from_millis(20);
-/// So many of those at most, in a wait of as many seconds and more.
+/// Maximum multiple of the base poll interval, reached after a wait has lasted this many seconds.
 const MOST_PAUSES: u64 = 5;
 
 static IS_TIMED: AtomicBool = AtomicBool::new(false);
 
-/// From now on this process takes times by its waits: they look every 20 ms, however long they last.
+/// Disables the poll backoff in this process, so that waits can be used to measure durations. They then poll every 20
+/// ms.
 pub fn timed() {
     IS_TIMED.store(true, Ordering::Relaxed);
 }
 
-/// Looks until `condition` gives something.
+/// Polls `condition` until it returns `Some`, and returns the value.
 ///
 /// # Panics
-/// After [`PATIENCE`], naming `what` and the caller.
+/// Panics after [`PATIENCE`], with `what` and the caller's location.
 #[track_caller]
 pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
@@ -35,10 +36,10 @@ pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Looks until `look` gives a value that satisfies `condition`; the panic shows the last one.
+/// Polls `look` until its value satisfies `condition`, and returns that value.
 ///
 /// # Panics
-/// After [`PATIENCE`].
+/// Panics after [`PATIENCE`], with the last value.
 #[track_caller]
 pub fn until_value<T: Debug>(what: &str, mut look: impl FnMut() -> T, condition: impl Fn(&T) -> bool) -> T {
     let start = Instant::now();
@@ -53,36 +54,36 @@ pub fn until_value<T: Debug>(what: &str, mut look: impl FnMut() -> T, condition:
     }
 }
 
-/// Longer, the longer the wait has lasted: every look takes time from what is waited for.
+/// Sleeps longer as the wait goes on, because each poll takes CPU time from the process under test.
 fn pause_since(start: Instant) {
     pauses(start.elapsed().as_secs().clamp(1, MOST_PAUSES));
 }
 
-/// So many pauses; one, where waits are [`timed`].
+/// Sleeps for `count` poll intervals, or for only one if [`timed`] was called.
 pub fn pauses(count: u64) {
     let count = if IS_TIMED.load(Ordering::Relaxed) { 1 } else { count };
     (0..count).for_each(|_| pause());
 }
 
-/// The pause of a poll, in one place: nothing else in the tests sleeps.
+/// Sleeps for one poll interval. All polling loops in the tests sleep through this function.
 #[expect(clippy::disallowed_methods, reason = "polling a condition, with a bound")]
 pub fn pause() {
     std::thread::sleep(PAUSE);
 }
 
-/// Lets a random time of at most `longest` pass: for killing something at a moment nobody chose.
+/// Sleeps for a random time of at most `longest`, in order to kill a process at a random moment.
 pub fn random_moment(longest: Duration) {
     moment(longest.mul_f64(rand::random::<f64>()));
 }
 
-/// Lets this much time pass: for a fault at a certain moment.
+/// Sleeps for `after`, in order to inject a fault at a specific moment.
 #[expect(clippy::disallowed_methods, reason = "the moment of a fault is the point; nothing is waited for")]
 pub fn moment(after: Duration) {
     std::thread::sleep(after);
 }
 
-/// How often a flow plays what chance decides: `short` times, `long` times where `FOREST_CHAOS` is `long`, or as often as it
-/// says.
+/// Returns the number of rounds for a randomized test: `short` by default, `long` if `FOREST_CHAOS` is `long`, or the
+/// number in that variable.
 #[must_use]
 pub fn rounds(short: u64, long: u64) -> u64 {
     match std::env::var("FOREST_CHAOS").as_deref() {

@@ -1,5 +1,5 @@
-//! Many connections that want nothing, from one address: a part of [`forest_tests::flood`], in a process of its own
-//! because of the descriptors that it takes.
+//! Opens many stalled connections from one address, on behalf of [`forest_tests::flood`]. It is a separate process
+//! because it needs many file descriptors.
 //!
 //! ```text
 //!   flood ADDRESS FROM half|idle COUNT    says `open` once all have come; goes on until its standard input ends
@@ -17,9 +17,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Whoever is not let in by then does not get in.
+/// Timeout for one connection attempt.
 const CONNECT: Duration = Duration::from_secs(1);
-/// Whoever was turned out comes again after this.
+/// Delay before reconnecting after a connection fails or is closed.
 const AGAIN: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
@@ -40,7 +40,7 @@ fn run(args: &[&str]) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let (came, mut coming) = mpsc::channel(count);
     for n in 0..count {
-        // As much of a request as is taken, and more than that.
+        // Alternate between a header within the server's size limit and one above it.
         let head = if *kind == "half" { [12 << 10, 48 << 10][n % 2] } else { 0 };
         runtime.spawn(press(to, from, head, came.clone()));
     }
@@ -60,11 +60,11 @@ async fn press(to: SocketAddr, from: IpAddr, head: usize, came: mpsc::Sender<()>
     loop {
         let stream = timeout(CONNECT, connect(to, from)).await;
         if let Some(came) = came.take() {
-            // Nobody counts any more: as good.
+            // The send fails only if the receiver has stopped counting, which is harmless.
             let _ = came.send(()).await;
         }
         if let Ok(Ok(stream)) = stream {
-            // How it is turned out is all the same.
+            // It does not matter how the server closes the connection.
             let _ = stay(stream, head).await;
         }
         sleep(AGAIN).await;
@@ -77,7 +77,7 @@ async fn connect(to: SocketAddr, from: IpAddr) -> std::io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// Sends the beginning of a request and never its end; back when the other side has closed.
+/// Sends an incomplete request, or nothing if `head` is 0. Returns when the server responds or closes the connection.
 async fn stay(mut stream: TcpStream, head: usize) -> std::io::Result<()> {
     if head > 0 {
         stream.write_all(b"GET /health HTTP/1.1\r\nX: ").await?;

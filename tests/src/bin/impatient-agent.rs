@@ -1,4 +1,5 @@
-//! forest-agent as it is, but for the time after which it takes away the lease of a registry's silent holder: `STALE_MS`.
+//! forest-agent with a configurable registry lease timeout: it breaks the lease of an unresponsive holder after
+//! `STALE_MS` milliseconds.
 
 use std::process::ExitCode;
 use std::time::Duration;

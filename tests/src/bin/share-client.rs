@@ -1,4 +1,4 @@
-//! One more program that uses a node's registry, as the node's agent does: for the tests, in guests too.
+//! A test client that accesses a node's registry in the same way as the node's agent. It also runs inside test VMs.
 //!
 //! ```text
 //!   share-client update CONFIG LABEL COUNT    COUNT updates; `ack LABEL-N` for each that was acknowledged
@@ -24,7 +24,7 @@ use forest_core::registry::{
 use forest_tests::crowd::enter;
 use forest_tests::readers::{Readings, read_once};
 
-/// Between two tries of an update that failed, and between two reads.
+/// Delay between retries of a failed update, and between reads.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
@@ -51,7 +51,7 @@ fn settings(config: &str) -> anyhow::Result<Settings> {
     Settings::load(Path::new(config)).with_context(|| format!("failed to load {config}"))
 }
 
-/// The same mark, again and again until it is acknowledged: what an agent's next look would do.
+/// Writes `count` tombstones. Each update is retried until it is acknowledged, as the agent would on its next pass.
 fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     let settings = settings(config)?;
     let dir = settings.registry.parent().context("a directory")?;
@@ -64,7 +64,7 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
             let change = |registry: &Registry| {
                 Ok::<_, Infallible>(bury(registry, &settings.forest, &node, SystemClock.now()))
             };
-            // Opened anew: the agent may have mounted the share anew.
+            // Reopen the directory on every attempt, because the agent may have remounted the share.
             let door = FsDoor::open(dir, Some(Arc::clone(&queue)));
             let done = door.map_err(anyhow::Error::from).and_then(|door| {
                 Ok(update(

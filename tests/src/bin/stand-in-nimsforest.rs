@@ -1,4 +1,4 @@
-//! Stands in for NimsForest in tests: see [`forest_tests::stand_in`].
+//! A fake NimsForest binary for tests. See [`forest_tests::stand_in`].
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! What answers in place of an agent and its engine: reports made up by the test.
+//! A fake agent and engine that serve canned `/health` and `/varz` responses.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
@@ -11,39 +11,41 @@ use serde_json::{Value, json};
 
 use crate::lab::Lab;
 
-/// What the agent of a node says, from its name and address.
+/// Builds a node's health report from its name and address.
 pub type Report = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
 
-/// Answers of a node.
+/// The canned responses of a node.
 #[derive(Clone)]
 pub struct Canned {
-    /// Its /health.
+    /// Builds the body of `/health`.
     pub health: Report,
-    /// The load of its engine, in percent.
+    /// The engine's CPU usage, in percent.
     pub cpu: f64,
 }
 
 impl Canned {
-    /// A node on which all is well.
+    /// Returns the responses of a healthy node.
     #[must_use]
     pub fn well() -> Self {
         Self { health: Arc::new(|node, ip| health(node, ip, "ready", &[])), cpu: 1.0 }
     }
 
-    /// A node that stands at `step`, with these checks not well: key, status, reason, output.
+    /// Returns the responses of a node that is at `step`. `ill` lists the checks that do not pass, as (key, status,
+    /// reason, output).
     #[must_use]
     pub fn at(step: &'static str, ill: &'static [[&'static str; 4]]) -> Self {
         Self { health: Arc::new(move |node, ip| health(node, ip, step, ill)), cpu: 1.0 }
     }
 
-    /// Under this load.
+    /// Sets the engine's CPU usage, in percent.
     #[must_use]
     pub fn with_cpu(self, cpu: f64) -> Self {
         Self { cpu, ..self }
     }
 }
 
-/// A report of the node `node`, whose forest its name tells; `ill` are the checks that do not pass.
+/// Builds a health report for `node`. The forest id is derived from the node's name, and `ill` lists the checks that do
+/// not pass.
 #[must_use]
 pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value {
     let time = "2026-11-22T20:16:55Z";
@@ -80,7 +82,7 @@ pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value 
     report
 }
 
-/// Two listeners of a host, answering until this is dropped.
+/// The health and monitoring listeners of one host. They serve until this value is dropped.
 pub(super) struct Answering {
     ends: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -116,7 +118,7 @@ fn answer(listener: &TcpListener, body: &str, ends: &AtomicBool) {
     while !ends.load(Ordering::SeqCst) {
         match listener.accept() {
             Ok((stream, _)) => {
-                // Whoever went away wants no answer.
+                // A write error only means that the client disconnected.
                 let _ = reply(stream, body);
             }
             Err(_) => crate::wait::pause(),

@@ -1,4 +1,5 @@
-//! A laptop: morpheus as a program, on a host of the test's, with a home, a configuration and a key of its own.
+//! The operator's host: runs the morpheus binary in a network namespace, with its own home directory, configuration and
+//! ssh key.
 
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
@@ -14,11 +15,11 @@ use crate::hetzner::TOKEN;
 use crate::node::{agent_binary, built};
 use crate::programs::script;
 
-/// Where the share of the forests would be mounted from.
+/// The host name from which nodes would mount the share.
 const STORAGE_HOST: &str = "box.test";
 
-/// An ssh, as far as morpheus goes: what follows the address is run by a shell of the machine; of a tunnel it says that
-/// it is wanted, and waits.
+/// A fake ssh that supports what morpheus needs. It runs the remote command in a shell in the machine's namespaces. For
+/// a tunnel, it writes the request to a file and sleeps.
 const SSH: &str = r#"#!/bin/sh
 while [ "$1" != -- ]; do [ "$1" = -L ] && forward=$2; shift; done
 ip=$2
@@ -29,48 +30,48 @@ pid=$(sed -n "s/^$ip //p" "$HOME/machines")
 PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" --net --mount sh -c "$*"
 "#;
 
-/// A laptop.
+/// A simulated host on which the operator runs the CLI.
 pub struct Laptop {
-    /// Its home; nothing is written elsewhere.
+    /// The home directory. The CLI writes nowhere else.
     pub home: TempDir,
     host: String,
     endpoint: String,
     certificate: PathBuf,
 }
 
-/// What a command said.
+/// The exit code and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
     /// The exit code.
     pub code: Option<i32>,
-    /// Its stdout.
+    /// The command's stdout.
     pub out: String,
-    /// Its stderr.
+    /// The command's stderr.
     pub err: String,
 }
 
 impl Said {
-    /// Takes it from what came of a command.
+    /// Converts the output of a finished process.
     #[must_use]
     pub fn of(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
-    /// The JSON it printed.
+    /// Parses stdout as JSON.
     ///
     /// # Panics
-    /// If it printed none.
+    /// Panics if stdout is not JSON.
     #[must_use]
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|err| panic!("{err}: {self:?}"))
     }
 
-    /// The same, once the exit code was looked at.
+    /// Asserts that the exit code is `code`, and returns `self`.
     ///
     /// # Panics
-    /// If it is another.
+    /// Panics if the exit code differs.
     #[track_caller]
     pub fn exits(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{}\n{}", self.out, self.err);
@@ -79,10 +80,10 @@ impl Said {
 }
 
 impl Said {
-    /// The same, once it ended with `code`, or was refused for `reason`.
+    /// Asserts that the command exited with `code` or failed with the reason code `reason`.
     ///
     /// # Panics
-    /// If it ended otherwise.
+    /// Panics if it did neither.
     #[track_caller]
     pub fn exits_or(&self, code: i32, reason: &str) {
         let other = self.code != Some(code) && self.json()["error"]["reason"] != reason;
@@ -106,13 +107,13 @@ impl Laptop {
         laptop
     }
 
-    /// A path in its home.
+    /// Returns the path of `name` in the home directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
 
-    /// The configuration that leads to the cloud.
+    /// Returns a configuration that targets the fake cloud, with the registry at `url`.
     fn config(&self, url: &str) -> String {
         format!(
             "machine:\n  provider: hetzner\n  hetzner: {{ server_type: cx23, server_type_fallback: [cpx22], image: debian-12, location: fsn1 }}\n\
@@ -121,25 +122,25 @@ impl Laptop {
         )
     }
 
-    /// Puts another configuration in place.
+    /// Replaces the configuration file.
     ///
     /// # Panics
-    /// If it cannot be written.
+    /// Panics if the file cannot be written.
     pub fn configure(&self, text: &str) {
         std::fs::write(self.path("config.yaml"), text).expect("the configuration is written");
     }
 
-    /// Changes the configuration.
+    /// Replaces `from` with `to` in the configuration file.
     ///
     /// # Panics
-    /// If it has no such text.
+    /// Panics if the file does not contain `from`.
     pub fn reconfigure(&self, from: &str, to: &str) {
         let text = std::fs::read_to_string(self.path("config.yaml")).expect("a configuration");
         assert!(text.contains(from), "{text}");
         self.configure(&text.replace(from, to));
     }
 
-    /// morpheus with nothing of the tester's environment.
+    /// Returns a morpheus command that inherits none of the test's environment.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("ip");
@@ -157,7 +158,7 @@ impl Laptop {
         command
     }
 
-    /// Puts an ssh into its `bin` that logs in to these machines, by their addresses and first processes.
+    /// Installs a fake ssh in `bin` that can log in to `machines`, given as (address, pid of the first process).
     pub(super) fn reaches(&self, machines: impl Iterator<Item = (Ipv6Addr, u32)>) {
         let known: String = machines.map(|(ip, pid)| format!("{ip} {pid}\n")).collect();
         std::fs::write(self.path("machines"), known).expect("they are written");
@@ -165,13 +166,13 @@ impl Laptop {
         script(&self.path("bin/ssh"), SSH);
     }
 
-    /// `plant cloud` with this nats-server, and these arguments more.
+    /// Returns a `plant cloud` command with the nats-server binary `engine` and the extra arguments `args`.
     #[must_use]
     pub fn plant(&self, engine: &Path, args: &[&str]) -> Command {
         self.plant_with("--engine-binary", engine, args)
     }
 
-    /// `plant cloud` with an engine given by the option `by`, and these arguments more.
+    /// Returns a `plant cloud` command that passes `engine` with the option `by`, followed by `args`.
     #[must_use]
     pub fn plant_with(&self, by: &str, engine: &Path, args: &[&str]) -> Command {
         let mut command = self.command(&["plant", "cloud", "--agent-binary"]);
@@ -179,10 +180,10 @@ impl Laptop {
         command
     }
 
-    /// How a web server answers this laptop: the HTTP status.
+    /// Requests `url` from this host with the credentials `login`, and returns the HTTP status code.
     ///
     /// # Panics
-    /// Without curl.
+    /// Panics if curl cannot be run.
     #[must_use]
     pub fn fetches(&self, url: &str, login: &str) -> String {
         let mut curl = Command::new("ip");
@@ -203,27 +204,27 @@ impl Laptop {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs a command of morpheus to its end.
+    /// Runs a morpheus command to completion.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> Said {
         said(&mut self.command(args))
     }
 }
 
-/// Runs a command to its end. No secret is ever printed.
+/// Runs a command to completion and asserts that it prints no secret.
 ///
 /// # Panics
-/// If it cannot be run, hangs, or prints a secret.
+/// Panics if the command cannot be started, hangs or prints a secret.
 #[must_use]
 #[track_caller]
 pub fn said(command: &mut Command) -> Said {
     ended(Started::new(command))
 }
 
-/// What a command said that was started before.
+/// Waits for a running command and returns its output.
 ///
 /// # Panics
-/// If it hangs, or prints a secret.
+/// Panics if the command hangs or prints a secret.
 #[must_use]
 #[track_caller]
 pub fn ended(command: Started) -> Said {
@@ -234,10 +235,11 @@ pub fn ended(command: Started) -> Said {
     said
 }
 
-/// The agent of this build without its symbols, which are most of it; made once.
+/// Returns the path of a stripped copy of the agent binary, because symbols are most of its size. The copy is made once
+/// per build.
 ///
 /// # Panics
-/// Without binutils.
+/// Panics if `strip` (binutils) is not installed.
 #[must_use]
 pub fn agent() -> PathBuf {
     static STRIPPED: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();

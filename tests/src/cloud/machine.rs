@@ -1,8 +1,8 @@
-//! A simulated machine: its user-data carried out in a network and a mount namespace of its own, with private /etc,
-//! /opt, /run, /usr/local/bin and /var/lib, and the StorageBox's directory where the kernel would have it mounted.
+//! A simulated machine that executes its user data in its own network and mount namespaces.
 //!
-//! systemd is missing: `forest-agent install` becomes `forest-agent run`. Everything else of the user-data is done as
-//! it stands, curl's download over TLS among it.
+//! It has private `/etc`, `/opt`, `/run`, `/usr/local/bin` and `/var/lib` directories, and the Storage Box directory is
+//! bind-mounted in place of the share. There is no systemd, so `forest-agent install` is replaced with `forest-agent
+//! run`. The rest of the user data runs unchanged, including curl's download over TLS.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-/// What a new machine has of this one's /etc.
+/// The entries of the host's `/etc` that are copied to a new machine.
 const ETC: [&str; 6] = ["passwd", "group", "nsswitch.conf", "hosts", "ssl", "ld.so.cache"];
 
 /// The parts of a cloud-config that are used.
@@ -32,20 +32,20 @@ struct WrittenFile {
     content: String,
 }
 
-/// A machine that runs.
+/// A running simulated machine.
 #[derive(Debug)]
 pub struct Machine {
-    /// The name of its server.
+    /// The name of the machine's cloud server.
     pub name: String,
     dir: TempDir,
     first: Child,
 }
 
 impl Machine {
-    /// Boots it on `host`, a network namespace.
+    /// Boots the machine in the network namespace `host`.
     ///
     /// # Panics
-    /// If the user-data is none, or something cannot be made.
+    /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
     #[must_use]
     pub fn boot(host: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
         let config: CloudConfig = serde_saphyr::from_str(user_data).expect("a cloud-config");
@@ -55,19 +55,21 @@ impl Machine {
         }
         let share = format!("mount --bind {} /mnt/forest\n", share.display());
         let script = machine.mounts() + &share + &commands(&config.runcmd);
-        // What signs the StorageBox's certificate is known to every machine, in earnest.
+        // A real machine already trusts the CA of the Storage Box's certificate.
         let variables = [("CURL_CA_BUNDLE", certificate.as_os_str())];
         machine.start(host, &["--mount"], &script, &variables);
         machine
     }
 
-    /// Has `script` run as its first process on `host`, in new namespaces of these kinds.
+    /// Runs `script` as the machine's first process in the network namespace `host`. `kinds` are the `unshare` flags
+    /// for further namespaces.
     pub(crate) fn start(&mut self, host: &str, kinds: &[&str], script: &str, variables: &[(&str, &OsStr)]) {
         fs::write(self.path("boot.sh"), script).expect("the script is written");
         let console = fs::File::create(self.path("console.log")).expect("a console");
         let mut command = Command::new("ip");
         command.args(["netns", "exec", host, "unshare", "--propagation", "private"]).args(kinds);
-        // The stand-in for NimsForest has no server linked into it: it finds the one that was fetched for the witness.
+        // The fake NimsForest has no embedded server. It finds the nats-server that was downloaded for the witness
+        // through `PATH`.
         command.args(["/bin/sh", "-e"]).arg(self.path("boot.sh")).env_clear();
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin:/opt/nimsforest/bin");
         command.envs(variables.iter().copied()).process_group(0).stdin(Stdio::null());
@@ -75,36 +77,36 @@ impl Machine {
         self.first = command.spawn().expect("it boots");
     }
 
-    /// Its first process, in whose namespaces everything of it runs.
+    /// Returns the pid of the first process, whose namespaces all of the machine's processes share.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.first.id()
     }
 
-    /// Where a part of its disk lies.
+    /// Returns the host path of `name` in the machine's disk directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Everything that was written on its disk lies below.
+    /// Returns the host directory that contains everything written to the machine's disk.
     #[must_use]
     pub fn disk(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Ends its first process.
+    /// Kills the machine's first process.
     pub(crate) fn kill(&mut self) {
         let _ = self.first.kill();
         let _ = self.first.wait();
     }
 
-    /// What stands on its console: the log of the boot and of the agent.
+    /// Returns the console output: the boot log and the agent's log.
     #[must_use]
     pub fn console(&self) -> String {
         fs::read_to_string(self.path("console.log")).unwrap_or_default()
     }
 
-    /// One that was never started.
+    /// Creates a machine with a populated disk, without starting it.
     pub(crate) fn furnished(name: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("machine.").tempdir().expect("a directory");
         let machine = Self { name: name.to_owned(), dir, first: nothing() };
@@ -126,7 +128,7 @@ impl Machine {
         fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>())).expect("an id");
     }
 
-    /// Where a path of the machine lies on this one.
+    /// Maps a path inside the machine to its path on the host.
     fn on_disk(&self, path: &str) -> PathBuf {
         for (part, dir) in [("/etc/", "etc"), ("/run/", "run")] {
             if let Some(rest) = path.strip_prefix(part) {
@@ -148,7 +150,7 @@ impl Machine {
         assert_eq!(found, mode, "{}", path.display());
     }
 
-    /// What puts its own directories in the place of this machine's.
+    /// Returns the shell commands that bind-mount the machine's private directories over the host's.
     pub(crate) fn mounts(&self) -> String {
         let places = [
             ("mnt", "/mnt"),
@@ -163,12 +165,12 @@ impl Machine {
     }
 }
 
-/// The commands of a cloud-config, as a script.
+/// Renders the commands of a cloud-config as a shell script.
 fn commands(commands: &[Vec<String>]) -> String {
     let mut script = String::new();
     for command in commands {
         let words: Vec<String> = match command.as_slice() {
-            // What systemd's unit does; nothing comes back from it.
+            // Run the agent as the systemd unit would. The `exec` does not return.
             [agent, verb] if verb == "install" => vec!["exec".to_owned(), quoted(agent), "run".to_owned()],
             words => words.iter().map(|word| quoted(word)).collect(),
         };
@@ -195,7 +197,7 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// A process that has ended, until there is a better one.
+/// Returns a process that exits immediately, as a placeholder until the machine is started.
 fn nothing() -> Child {
     Command::new("true").spawn().expect("true can be run")
 }

@@ -1,5 +1,5 @@
-//! A cloud of a test's own: the fake of Hetzner Cloud, a StorageBox (a real Apache), a laptop and simulated machines,
-//! each a host in namespaces of its own. Needs root. Dropped, nothing of it remains.
+//! A private cloud for one test: a fake Hetzner Cloud API, a Storage Box (a real Apache), the operator's host and
+//! simulated machines. Each host has its own namespaces. Requires root. Everything is removed on drop.
 //!
 //! ```text
 //!   host 1: the laptop, with the fake API on its loopback      host 2: the StorageBox      hosts 3…: machines
@@ -29,36 +29,36 @@ use crate::hetzner::{Account, FakeHetzner, Hooks};
 use crate::lab::Lab;
 use crate::wait::until;
 
-/// The number of the laptop's host.
+/// The host number of the operator's host.
 const LAPTOP: usize = 1;
-/// The number of the StorageBox's.
+/// The host number of the Storage Box.
 const BOX: usize = 2;
-/// All hosts are in this network, of which each machine has a /64.
+/// Prefix length of the network that contains all hosts. Each machine has a /64 in it.
 const PREFIX: u8 = 48;
 
-/// What comes up behind POST /servers.
+/// The kind of backing that a server gets when it is created with `POST /servers`.
 #[derive(Clone)]
 pub enum Behind {
-    /// A machine that carries out its user-data: a real agent, a real engine.
+    /// A simulated machine that executes its user data, with a real agent and a real engine.
     Machine,
-    /// Nothing: it never boots.
+    /// No backing: the server never boots.
     Nothing,
-    /// Answers made up, as an agent would give them.
+    /// A fake agent that serves canned responses.
     Canned(Canned),
 }
 
-/// What stands behind a server.
+/// The running backing of a server.
 enum Standing {
     Machine(Machine),
     Canned { _answers: canned::Answering },
     Nothing,
 }
 
-/// A cloud.
+/// A simulated cloud.
 pub struct Cloud {
-    /// The API.
+    /// The fake Hetzner API.
     pub api: FakeHetzner,
-    /// The StorageBox.
+    /// The Storage Box.
     pub storage: Apache,
     servers: Arc<Servers>,
 }
@@ -66,7 +66,7 @@ pub struct Cloud {
 struct Servers {
     lab: Lab,
     behind: Mutex<Behind>,
-    /// So many are just coming or going.
+    /// The number of servers that are being created or deleted.
     busy: AtomicUsize,
     standing: Mutex<BTreeMap<u64, (usize, Standing)>>,
     share: PathBuf,
@@ -74,10 +74,10 @@ struct Servers {
 }
 
 impl Cloud {
-    /// An empty project and an empty StorageBox.
+    /// Creates a cloud with an empty project and an empty Storage Box.
     ///
     /// # Panics
-    /// Without root, iproute2 or Apache.
+    /// Panics without root, iproute2 or Apache.
     #[must_use]
     pub fn new(behind: Behind) -> Self {
         let lab = Lab::new(2).expect("root, and iproute2");
@@ -107,31 +107,31 @@ impl Cloud {
         Self { api, storage, servers }
     }
 
-    /// What comes up behind servers from now on.
+    /// Sets the backing of servers that are created from now on.
     pub fn behind(&self, behind: Behind) {
         *self.servers.behind.lock().unwrap_or_else(PoisonError::into_inner) = behind;
     }
 
-    /// Laptops; each has a home of its own.
+    /// Creates a CLI environment on the operator's host. Each one has its own home directory.
     #[must_use]
     pub fn laptop(&self) -> Laptop {
         Laptop::new(self, &self.servers.lab.host(LAPTOP))
     }
 
-    /// The directory of the forests on the StorageBox; it may not be there yet.
+    /// Returns the forests' directory on the Storage Box. It may not exist yet.
     #[must_use]
     pub fn share(&self) -> PathBuf {
         self.servers.share.clone()
     }
 
-    /// The registry as it stands, or null.
+    /// Returns the current registry, or JSON null if it is missing or invalid.
     #[must_use]
     pub fn registry(&self) -> Value {
         let text = std::fs::read(self.share().join("registry.json")).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Does something with every machine that runs.
+    /// Calls `look` for every running machine.
     pub fn each_machine(&self, mut look: impl FnMut(&Machine)) {
         for (_, standing) in self.servers.standing().values() {
             if let Standing::Machine(machine) = standing {
@@ -140,25 +140,26 @@ impl Cloud {
         }
     }
 
-    /// The account that a node was told.
+    /// Returns the Storage Box sub-account that was assigned to `node`.
     ///
     /// # Panics
-    /// If it has none of its own.
+    /// Panics if the node has no sub-account.
     #[must_use]
     pub fn account(&self, node: &str) -> Account {
         self.api.account(node).expect("an account of its own")
     }
 
-    /// So many machines, or what stands for them, are there.
+    /// Returns the number of simulated hosts, with any kind of backing.
     #[must_use]
     pub fn standing(&self) -> usize {
         self.servers.standing().len()
     }
 
-    /// Writes the entries of a forest's members as their agents would, where none is behind the servers.
+    /// Writes the registry entries of a forest's members as their agents would. Use it when the servers run no real
+    /// agent.
     ///
     /// # Panics
-    /// If the registry cannot be changed.
+    /// Panics if the registry cannot be written.
     pub fn register(&self, forest: &str) {
         let servers = self.api.world().all("servers");
         self.edit_registry(|registry| {
@@ -181,10 +182,10 @@ impl Cloud {
         });
     }
 
-    /// Changes the registry by hand.
+    /// Edits the registry file directly, without taking the lease.
     ///
     /// # Panics
-    /// If there is none, or it cannot be written.
+    /// Panics if the registry cannot be written.
     pub fn edit_registry(&self, edit: impl FnOnce(&mut Value)) {
         let mut registry = self.registry();
         edit(&mut registry);
@@ -192,18 +193,18 @@ impl Cloud {
         std::fs::write(file, format!("{registry:#}\n")).expect("the registry is written");
     }
 
-    /// The laptop's network has no way into the IPv6 internet.
+    /// Removes the default IPv6 route of the operator's host.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if the `ip` command fails.
     pub fn without_ipv6(&self) -> anyhow::Result<()> {
         self.servers.lab.run(LAPTOP, &["ip", "-6", "route", "del", "default"]).map(drop)
     }
 
-    /// A machine dies for good; its server is there still.
+    /// Kills a machine permanently. Its server remains in the API.
     ///
     /// # Panics
-    /// If there is none of that name.
+    /// Panics if no server has that name.
     pub fn crash(&self, name: &str) {
         let servers = self.api.world().all("servers");
         let id =
@@ -211,10 +212,10 @@ impl Cloud {
         self.servers.delete(id.expect("a server of that name"));
     }
 
-    /// Lets a laptop log in to the machines that run, as they are now.
+    /// Gives `laptop` ssh access to the machines that are currently running.
     ///
     /// # Panics
-    /// If the ssh in its place cannot be written.
+    /// Panics if the fake ssh cannot be written.
     pub fn open_to(&self, laptop: &Laptop) {
         let standing = self.servers.standing();
         let pids = standing.iter().filter_map(|(id, (_, standing))| match standing {
@@ -224,10 +225,10 @@ impl Cloud {
         laptop.reaches(pids);
     }
 
-    /// Someone deletes a server by hand, and whatever is behind it goes.
+    /// Deletes a server and its backing, as an operator would in the cloud console.
     ///
     /// # Panics
-    /// If there is none of that name.
+    /// Panics if no server has that name.
     pub fn delete_by_hand(&self, name: &str) {
         let id = self.api.delete_by_hand(name).expect("a server of that name");
         self.servers.delete(id);
@@ -236,7 +237,7 @@ impl Cloud {
 
 impl Drop for Cloud {
     fn drop(&mut self) {
-        // No server comes after this.
+        // Ensure that no further machine boots.
         self.behind(Behind::Nothing);
         until("nothing comes or goes", || (self.servers.busy.load(Ordering::SeqCst) == 0).then_some(()));
         let all: Vec<u64> = self.servers.standing().keys().copied().collect();
@@ -300,9 +301,9 @@ fn hooks(servers: &Arc<Servers>) -> Hooks {
     }
 }
 
-/// The number of a server's network.
+/// Returns the subnet number of the server `id`.
 fn net(id: u64) -> u16 {
-    // Numbers of servers are far apart from those of laptop and StorageBox.
+    // Subnet 0 is reserved for the operator's host and the Storage Box.
     u16::try_from(id % 60_000).unwrap_or_default() + 1
 }
 

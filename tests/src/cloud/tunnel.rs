@@ -1,4 +1,4 @@
-//! What an ssh with `-N -L` does, for the one in a laptop's `bin`, which only says that it was asked to.
+//! Implements the port forwarding of `ssh -N -L` for the fake ssh, which only records the request.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -9,20 +9,20 @@ use super::{Cloud, LAPTOP, Laptop, Servers};
 use crate::process;
 use crate::wait::{pause, until};
 
-/// A port of the laptop's that leads to a machine, for as long as its ssh runs.
+/// A port on the operator's host that is forwarded to a machine while the ssh process runs.
 #[derive(Debug)]
 pub struct Tunnel {
-    /// The ssh.
+    /// The pid of the ssh process.
     pub ssh: u32,
-    /// The port of the laptop's.
+    /// The local port on the operator's host.
     pub port: u16,
 }
 
 impl Cloud {
-    /// Waits until a laptop's ssh was asked for a tunnel, and makes it.
+    /// Waits until the fake ssh of `laptop` is asked for a tunnel, then starts forwarding.
     ///
     /// # Panics
-    /// If none is asked for, or it is no tunnel between loopbacks.
+    /// Panics if no tunnel is requested, or if it is not from loopback to loopback.
     #[must_use]
     #[track_caller]
     pub fn tunnel(&self, laptop: &Laptop) -> Tunnel {
@@ -42,23 +42,23 @@ impl Cloud {
         tunnel
     }
 
-    /// Somebody on the laptop listens at this port.
+    /// Listens on a loopback port of the operator's host.
     #[must_use]
     pub fn laptop_listens(&self, port: u16) -> TcpListener {
         self.servers.lab.listen(LAPTOP, (Ipv4Addr::LOCALHOST, port))
     }
 
-    /// A connection from the laptop to a port of its own.
+    /// Connects to a loopback port of the operator's host, from inside that host.
     ///
     /// # Errors
-    /// Nobody listens.
+    /// Fails if nothing listens on the port.
     pub fn laptops_own(&self, port: u16) -> io::Result<TcpStream> {
         self.servers.lab.inside(LAPTOP, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)))
     }
 }
 
 impl Servers {
-    /// Until `ssh` is gone.
+    /// Forwards connections to `port` on the machine until the process `ssh` exits.
     fn forward(&self, listener: &TcpListener, ssh: u32, machine: u32, port: u16) {
         listener.set_nonblocking(true).expect("a socket");
         let host = self.standing().values().find_map(|(host, standing)| match standing {

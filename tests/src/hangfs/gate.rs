@@ -1,31 +1,31 @@
-//! The switch that every request passes.
+//! The fault injection state that every request checks.
 //!
-//! The file system has one thread, and it hangs by not answering one request: a statfs of its own, the hold.
-//! All other requests are left in the kernel unread, where their callers wait as they do for a lost server: a
-//! SIGKILL ends them. A request that has been read and not answered would keep its caller from dying.
+//! The file system has one thread. It hangs by not responding to one statfs request that it sends to itself, called the
+//! hold request. All other requests stay unread in the kernel, where their callers block as they do with an unreachable
+//! server and SIGKILL still works. A request that was read but got no response would make its caller unkillable.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use rustix::io::Errno;
 use rustix::process::Pid;
 
-/// What the file system does with requests.
+/// The way in which the file system handles requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum State {
-    /// Serves them.
+    /// Serves requests.
     #[default]
     Serving,
-    /// Waits for the hold, which this thread sends.
+    /// Waits for the hold request from the thread with this id.
     Holding(Pid),
-    /// Leaves them alone.
+    /// Leaves requests unread.
     Hanging,
-    /// Serves them, but no directory whose name begins with a dot.
+    /// Serves requests, but refuses to create a directory whose name starts with a dot.
     Vetoing,
-    /// Answers them with this errno.
+    /// Fails requests with this errno.
     Failing(i32),
 }
 
-/// Where the state is kept, and changes of it are waited for.
+/// The current state, with a condition variable for waiting on changes.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     state: Mutex<State>,
@@ -42,7 +42,7 @@ impl Gate {
         *self.lock()
     }
 
-    /// Waits until the hold has come.
+    /// Waits until the hold request has arrived.
     pub(super) fn until_hanging(&self) {
         let mut state = self.lock();
         while *state != State::Hanging {
@@ -50,7 +50,7 @@ impl Gate {
         }
     }
 
-    /// If `sender` is the thread that holds: waits until the state is changed again.
+    /// Blocks until the state changes again, if `sender` is the thread that sends the hold request.
     pub(super) fn hold(&self, sender: u32) {
         let mut state = self.lock();
         let State::Holding(holder) = *state else {
@@ -66,7 +66,7 @@ impl Gate {
         }
     }
 
-    /// The errno to answer with, if the file system is dead.
+    /// Returns the injected errno if the file system is set to fail.
     pub(super) fn pass(&self) -> Result<(), Errno> {
         match self.state() {
             State::Failing(errno) => Err(Errno::from_raw_os_error(errno)),

@@ -1,4 +1,4 @@
-//! What is open: files, and directories with the list that was taken when they were opened.
+//! Open file and directory handles. A directory handle holds the listing from the time it was opened.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::nodes;
 
-/// One name in a directory.
+/// A directory entry.
 pub(super) type Entry = (INodeNo, FileType, OsString);
 
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(super) enum Handle {
     Dir(Arc<Vec<Entry>>),
 }
 
-/// Handles by number.
+/// The open handles, indexed by number.
 #[derive(Default)]
 pub(super) struct Handles {
     open: Mutex<HashMap<u64, Handle>>,
@@ -60,13 +60,13 @@ impl Handles {
     }
 }
 
-/// Opens what the O_PATH descriptor `node` names.
+/// Opens the file that the `O_PATH` descriptor `node` refers to.
 pub(super) fn reopen(node: &OwnedFd, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = format!("/proc/self/fd/{}", node.as_raw_fd());
     rustix::fs::openat(CWD, path, flags | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// All names in the directory `node`.
+/// Lists the entries of the directory `node`.
 pub(super) fn list(node: &OwnedFd) -> Result<Vec<Entry>, Errno> {
     let fd = reopen(node, OFlags::RDONLY | OFlags::DIRECTORY)?;
     let entry = |found: Result<rustix::fs::DirEntry, Errno>| {

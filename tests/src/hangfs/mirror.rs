@@ -1,4 +1,4 @@
-//! The file system's requests, each passed on to the backing directory unless the gate is shut.
+//! The FUSE request handlers, which forward each request to the backing directory unless a fault is injected.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,10 +19,10 @@ use super::gate::{Gate, State};
 use super::handles::{self, Handle, Handles};
 use super::nodes::Nodes;
 
-/// Nothing is to be remembered.
+/// A zero TTL disables the kernel's entry and attribute caches.
 const TTL: Duration = Duration::ZERO;
 const GENERATION: Generation = Generation(0);
-/// Reads and writes come straight here, not to the page cache.
+/// Makes reads and writes bypass the page cache.
 const DIRECT: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
 type Answer<T> = Result<T, SysErrno>;
@@ -121,7 +121,7 @@ impl Mirror {
     }
 }
 
-/// What a setattr request asks for; times and owners stay the backing file's own.
+/// The supported parts of a setattr request. Changes of times and owners are ignored.
 struct Change {
     size: Option<u64>,
     mode: Option<u32>,
@@ -131,7 +131,8 @@ fn bits(flags: i32) -> OFlags {
     OFlags::from_bits_retain(flags.cast_unsigned())
 }
 
-/// Offsets are absolute, so O_APPEND must not reach the backing file; the kernel has truncated it by itself.
+/// Keeps only the access mode. Offsets are absolute, so `O_APPEND` must not reach the backing file, and the kernel has
+/// already done any truncation.
 fn access(flags: i32) -> OFlags {
     bits(flags) & OFlags::ACCMODE
 }
@@ -144,7 +145,7 @@ fn fuse(errno: SysErrno) -> Errno {
     Errno::from_i32(errno.raw_os_error())
 }
 
-/// Passes the gate, asks, and answers with what came of it.
+/// Checks for an injected fault, runs the operation and replies with its result.
 macro_rules! answer {
     ($self:ident, $reply:ident, $ask:expr, $value:pat => $good:expr) => {
         match $self.gate.pass().and_then(|()| $ask) {

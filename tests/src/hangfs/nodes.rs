@@ -1,4 +1,4 @@
-//! The inodes that the kernel knows, each held open, so that renames and removals cannot confuse them.
+//! The inodes known to the kernel. Each is held open, so that it stays valid across renames and removals.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -11,10 +11,10 @@ use fuser::{FileAttr, FileType, INodeNo};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
-/// Names a file without opening it.
+/// Flags for a descriptor that refers to a file without opening it for I/O.
 const NAME: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// The backing directory is the root; others are known as long as the kernel remembers them.
+/// The inode table. The backing directory is the root, and other inodes are kept until the kernel forgets them.
 pub(super) struct Nodes {
     root: Arc<OwnedFd>,
     known: Mutex<HashMap<u64, Node>>,
@@ -22,7 +22,7 @@ pub(super) struct Nodes {
 
 struct Node {
     fd: Arc<OwnedFd>,
-    /// How often it was told to the kernel.
+    /// The FUSE lookup count.
     lookups: u64,
 }
 
@@ -32,7 +32,7 @@ impl Nodes {
         Ok(Self { root: Arc::new(root), known: Mutex::default() })
     }
 
-    /// The O_PATH descriptor of `ino`.
+    /// Returns the `O_PATH` descriptor of `ino`.
     pub(super) fn get(&self, ino: INodeNo) -> Result<Arc<OwnedFd>, Errno> {
         if ino == INodeNo::ROOT {
             return Ok(Arc::clone(&self.root));
@@ -40,7 +40,7 @@ impl Nodes {
         self.lock().get(&ino.0).map(|node| Arc::clone(&node.fd)).ok_or(Errno::STALE)
     }
 
-    /// Finds `name` and remembers it for the kernel.
+    /// Looks up `name` and increments its lookup count.
     pub(super) fn look_up(&self, parent: INodeNo, name: &OsStr) -> Result<FileAttr, Errno> {
         let fd = rustix::fs::openat(self.get(parent)?, name, NAME, Mode::empty())?;
         let attr = attr_of(&fd)?;
@@ -75,7 +75,7 @@ fn attr_of(fd: &OwnedFd) -> Result<FileAttr, Errno> {
     Ok(to_attr(&stat))
 }
 
-/// FUSE's root is 1, so a backing inode is told as one more than it is.
+/// Maps a backing inode number to a FUSE one. It adds 1, because FUSE reserves inode 1 for the root.
 pub(super) fn node_id(ino: u64) -> INodeNo {
     INodeNo(ino.wrapping_add(1))
 }

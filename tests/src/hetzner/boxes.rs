@@ -1,4 +1,5 @@
-//! Storage Boxes: ordered, opened, protected; and their accounts. Their doors are shut unless somebody says otherwise.
+//! The fake API's Storage Box endpoints: creation, access settings, protection and sub-accounts. All access protocols
+//! are disabled by default.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::catalogue::LOCATIONS;
 use super::http::Answer;
 use super::world::{Refusal, World};
 
-/// Name, size in TB, price a month in cents.
+/// The Storage Box types, as (name, size in TB, monthly price in cents).
 const TYPES: [(&str, u64, u32); 2] = [("bx21", 5, 1090), ("bx11", 1, 320)];
 
 /// `GET /storage_box_types`
@@ -70,7 +71,7 @@ pub(super) fn add_account(shared: &Arc<Shared>, storage_box: u64, body: &Value) 
     let password = password(body)?;
     let mut world = shared.world();
     let main = world.get("storage_boxes", storage_box)?["username"].as_str().unwrap_or_default().to_owned();
-    // One at a time.
+    // A Storage Box runs only one action at a time.
     if world.is_locked(storage_box) {
         return Err((423, "locked", "the Storage Box is locked by another action".to_owned()));
     }
@@ -111,7 +112,7 @@ pub(super) fn open_account(world: &mut World, storage_box: u64, id: u64, body: &
     Ok((201, json!({"action": world.begin("update_access_settings", "storage_box", storage_box)})))
 }
 
-/// One that a person has made in the console.
+/// Returns a Storage Box as an operator would have created it in the console.
 pub(super) fn persons(id: u64, name: &str, username: &str, server: &str) -> Value {
     json!({"id": id, "name": name, "username": username, "server": server, "status": "active",
         "storage_box_type": {"name": "bx11"}, "location": {"name": "fsn1"}, "access_settings": shut(),

@@ -1,9 +1,9 @@
-//! What there is to be had: types, locations, images and prices, in the API's shapes. The names are real ones, the
-//! prices are not.
+//! The fake API's catalogue of server types, locations, images and prices, in the API's JSON format. The names are
+//! real, but the prices are not.
 
 use serde_json::{Value, json};
 
-/// The locations of the fake; the last lies in another zone.
+/// The locations, as (name, city, network zone). The last one is in a different zone.
 pub const LOCATIONS: [(&str, &str, &str); 4] = [
     ("fsn1", "Falkenstein", "eu-central"),
     ("nbg1", "Nuremberg", "eu-central"),
@@ -11,7 +11,7 @@ pub const LOCATIONS: [(&str, &str, &str); 4] = [
     ("ash", "Ashburn, VA", "us-east"),
 ];
 
-/// Name, cores, memory, architecture, price a month in cents.
+/// The server types, as (name, cores, memory in GB, architecture, monthly price in cents).
 const TYPES: [(&str, u32, u32, &str, u32); 5] = [
     ("cx22", 2, 4, "x86", 379),
     ("cx23", 2, 4, "x86", 349),
@@ -30,7 +30,7 @@ pub fn locations() -> Vec<Value> {
     LOCATIONS.iter().enumerate().map(location).collect()
 }
 
-/// `GET /server_types`; cx22 is no more, cax11 is not to be had in America.
+/// `GET /server_types`. `cx22` is discontinued, and `cax11` is not offered in the US location.
 #[must_use]
 pub fn server_types() -> Vec<Value> {
     TYPES.iter().enumerate().map(|(n, kind)| server_type(n, *kind)).collect()
@@ -71,7 +71,7 @@ pub fn images() -> Vec<Value> {
     all.enumerate().map(image).collect()
 }
 
-/// `GET /pricing`, the part that is used.
+/// `GET /pricing`, limited to the fields that are used.
 #[must_use]
 pub fn pricing() -> Value {
     let prices: Vec<Value> = LOCATIONS

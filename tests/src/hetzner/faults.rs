@@ -1,69 +1,69 @@
-//! What goes wrong, and with which requests.
+//! Fault injection for the fake API: the faults, and the rules that select the affected requests.
 
-/// A fault.
+/// A fault that affects one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// Refused with this status and the API's code; nothing was done.
+    /// Rejects the request with this HTTP status and API error code, without executing it.
     Refuse(u16, &'static str),
-    /// A proxy's page in place of an answer; nothing was done.
+    /// Responds with a proxy's HTML error page and this status, without executing the request.
     Page(u16),
-    /// The request is carried out, and the connection breaks in the middle of the answer.
+    /// Executes the request, then breaks the connection in the middle of the response.
     Lost,
-    /// Never answered; nothing was done.
+    /// Neither executes the request nor responds.
     Hang,
-    /// Never answered, though it was carried out.
+    /// Executes the request but never responds.
     HangAfter,
-    /// Held, and carried out once the rule is gone: those that are held meet each other.
+    /// Holds the request until the rule is removed, so that all held requests then run concurrently.
     Hold,
 }
 
-/// Which requests.
+/// A rule that injects a fault into matching requests.
 #[derive(Debug, Clone)]
 pub struct Rule {
-    /// The method; empty: any.
+    /// The HTTP method to match. An empty string matches any method.
     pub method: &'static str,
-    /// The path begins with this, after the version.
+    /// The path prefix to match, without the API version.
     pub path: &'static str,
-    /// So many of them pass first.
+    /// The number of matching requests to let through first.
     pub skip: usize,
-    /// So many are hit then.
+    /// The number of matching requests to affect after that.
     pub times: usize,
-    /// By this.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
 impl Rule {
-    /// The next request of any kind.
+    /// Returns a rule that affects the next request of any kind.
     #[must_use]
     pub fn next(fault: Fault) -> Self {
         Self { method: "", path: "", skip: 0, times: 1, fault }
     }
 
-    /// The next request of this kind.
+    /// Returns a rule that affects the next request with this method and path prefix.
     #[must_use]
     pub fn on(method: &'static str, path: &'static str, fault: Fault) -> Self {
         Self { method, path, ..Self::next(fault) }
     }
 
-    /// After so many have passed.
+    /// Lets `skip` matching requests through before the fault applies.
     #[must_use]
     pub fn after(self, skip: usize) -> Self {
         Self { skip, ..self }
     }
 
-    /// So many times.
+    /// Applies the fault to `times` requests.
     #[must_use]
     pub fn times(self, times: usize) -> Self {
         Self { times, ..self }
     }
 
-    /// Every time.
+    /// Applies the fault to every matching request.
     #[must_use]
     pub fn always(self) -> Self {
         self.times(usize::MAX)
     }
 
-    /// Is it hit? Counts.
+    /// Returns whether the fault applies to this request, and updates the counters.
     pub(super) fn hits(&mut self, method: &str, path: &str) -> bool {
         let concerned = (self.method.is_empty() || self.method == method) && path.starts_with(self.path);
         if !concerned || self.times == 0 {

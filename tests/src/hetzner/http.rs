@@ -1,4 +1,4 @@
-//! The API over HTTP: who may ask, what goes wrong, which handler answers.
+//! The fake API's HTTP layer: authentication, fault injection and routing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::faults::Fault;
 use super::world::{Refusal, Seen, World};
 use super::{Shared, TOKEN, boxes, catalogue, keys, servers};
 
-/// Between two looks whether a request is still held.
+/// Interval at which a held request checks whether it has been released.
 const HOLD: Duration = Duration::from_millis(10);
 
-/// What a handler gives: status and body; no body for 204.
+/// A handler's result: the HTTP status and the body, which is null for 204.
 pub(super) type Answer = Result<(u16, Value), Refusal>;
 
 pub(super) fn router(shared: Arc<Shared>) -> Router {
@@ -86,7 +86,7 @@ fn respond(world: &World, answer: Answer) -> Response {
     }
 }
 
-/// An answer that ends before its end.
+/// Returns a response whose connection breaks in the middle of the body.
 fn broken() -> Response {
     let part = Ok(Bytes::from_static(b"{"));
     let end = Err(std::io::Error::other("the connection is lost"));
@@ -145,7 +145,7 @@ fn dispatch(
     }
 }
 
-/// One page of a listing.
+/// Returns one page of a listing.
 fn page(world: &World, kind: &str, query: &[(String, String)]) -> Value {
     let number = |key: &str, default: usize| {
         let found = query.iter().find(|(k, _)| k == key).and_then(|(_, v)| v.parse().ok());

@@ -1,4 +1,4 @@
-//! Everything that is no server: keys, firewalls, placement groups.
+//! The fake API's endpoints for ssh keys, firewalls and placement groups.
 
 use serde_json::{Value, json};
 

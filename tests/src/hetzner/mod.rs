@@ -1,7 +1,8 @@
-//! A fake of Hetzner Cloud: the API's documented shapes over HTTP on loopback, with actions that take time, pages, a
-//! rate budget, stock that runs out, and every fault on demand. Its state is a value that tests look into.
+//! A fake Hetzner Cloud API on loopback, with the documented JSON formats. It simulates asynchronous actions,
+//! pagination, rate limits, limited capacity and injected faults. Tests can inspect and change its state.
 //!
-//! Time is counted in requests: an action ends so many requests after it was begun, so no test waits for a clock.
+//! Time is counted in requests: an action finishes a fixed number of requests after it started, so no test waits for a
+//! clock.
 
 mod boxes;
 pub mod catalogue;
@@ -22,28 +23,29 @@ use tokio::runtime::Runtime;
 pub use faults::{Fault, Rule};
 pub use world::{Seen, World};
 
-/// The one token that opens it.
+/// The only API token that the fake accepts.
 pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
 
-/// See [`Hooks::account`]: its name, and its password unless it is gone.
+/// The callback type of [`Hooks::account`]. It receives the user name, and the password or `None` after a deletion.
 pub type AccountChanged = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
 
-/// See [`Hooks::created`].
+/// The callback type of [`Hooks::created`].
 pub type Created = Arc<dyn Fn(u64, Value) + Send + Sync>;
 
-/// What happens behind POST and DELETE of a server. Both are called on a thread of their own.
+/// Callbacks that connect the fake API to simulated infrastructure. The callbacks for creating and deleting a server
+/// run on their own threads.
 #[derive(Clone)]
 pub struct Hooks {
-    /// The network of the server with this number, as `2001:db8::/64`.
+    /// Returns the IPv6 network of the server with this id, such as `2001:db8::/64`.
     pub network: Arc<dyn Fn(u64) -> String + Send + Sync>,
-    /// A server was made: its number and the request; no action on it ends before this has. `None`: its machine is
-    /// there at once.
+    /// Called with the server's id and the request body when a server is created. No action on the server finishes
+    /// before the callback returns. With `None`, the machine is available immediately.
     pub created: Option<Created>,
-    /// A Storage Box is ordered, with this password.
+    /// Called with the password when a Storage Box is ordered.
     pub ordered: Arc<dyn Fn(&str) + Send + Sync>,
-    /// An account of a Storage Box has this password, or is gone.
+    /// Called when a Storage Box sub-account is created or deleted.
     pub account: AccountChanged,
-    /// A server was deleted.
+    /// Called with the server's id when a server is deleted.
     pub deleted: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
@@ -59,16 +61,16 @@ impl Default for Hooks {
     }
 }
 
-/// By what a node opens the share.
+/// The credentials with which a node accesses the share.
 #[derive(Debug, Clone)]
 pub struct Account {
-    /// Its name.
+    /// The sub-account's user name.
     pub username: String,
-    /// Its password.
+    /// The sub-account's password.
     pub password: String,
 }
 
-/// What the handlers share.
+/// The state shared by the request handlers.
 pub(crate) struct Shared {
     world: Mutex<World>,
     hooks: Hooks,
@@ -80,7 +82,7 @@ impl Shared {
     }
 }
 
-/// The fake, answering until it is dropped.
+/// The fake API server. It serves until it is dropped.
 pub struct FakeHetzner {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -88,29 +90,29 @@ pub struct FakeHetzner {
 }
 
 impl FakeHetzner {
-    /// An empty project on a free port.
+    /// Starts the fake on a free port, with an empty project.
     ///
     /// # Panics
-    /// Where the system gives no port or thread.
+    /// Panics if no port or thread is available.
     #[must_use]
     pub fn start() -> Self {
         Self::with_hooks(Hooks::default())
     }
 
-    /// The same, with something behind the servers.
+    /// Starts the fake on a free port, with the callbacks in `hooks`.
     ///
     /// # Panics
-    /// As [`Self::start`].
+    /// Panics in the same cases as [`Self::start`].
     #[must_use]
     pub fn with_hooks(hooks: Hooks) -> Self {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
         Self::at(listener, hooks)
     }
 
-    /// The same behind a listener, which may be another host's.
+    /// Starts the fake on `listener`, which may be in another network namespace.
     ///
     /// # Panics
-    /// As [`Self::start`].
+    /// Panics in the same cases as [`Self::start`].
     #[must_use]
     pub fn at(listener: std::net::TcpListener, hooks: Hooks) -> Self {
         let shared = Arc::new(Shared { world: Mutex::new(World::new()), hooks });
@@ -126,24 +128,24 @@ impl FakeHetzner {
         Self { shared, address, runtime: Some(runtime) }
     }
 
-    /// What HCLOUD_ENDPOINT is set to.
+    /// Returns the API's base URL, the value for `HCLOUD_ENDPOINT`.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}/v1", self.address)
     }
 
-    /// What HCLOUD_TOKEN is set to.
+    /// Returns the API token, the value for `HCLOUD_TOKEN`.
     #[must_use]
     pub fn token(&self) -> Secret {
         TOKEN.into()
     }
 
-    /// The state, to be looked into and changed.
+    /// Locks the project's state for inspection or modification.
     pub fn world(&self) -> MutexGuard<'_, World> {
         self.shared.world()
     }
 
-    /// The newest account that was made for a node and is there still.
+    /// Returns the newest existing sub-account that was created for `node`.
     #[must_use]
     pub fn account(&self, node: &str) -> Option<Account> {
         let world = self.world();
@@ -155,7 +157,8 @@ impl FakeHetzner {
         Some(Account { username: text(&made["username"]), password: text(&asked.body["password"]) })
     }
 
-    /// Someone deletes a server in the console, and no hook hears of it; its number.
+    /// Deletes a server as an operator would in the console, without calling any hook. Returns its id, or `None` if no
+    /// server has that name.
     #[must_use]
     pub fn delete_by_hand(&self, name: &str) -> Option<u64> {
         let mut world = self.world();
@@ -164,7 +167,7 @@ impl FakeHetzner {
         Some(id)
     }
 
-    /// Someone has a server of this name, which is none of morpheus's.
+    /// Adds a server that morpheus does not manage.
     pub fn put_server(&self, name: &str) {
         let mut world = self.world();
         let id = world.fresh();
@@ -173,10 +176,10 @@ impl FakeHetzner {
         world.table("servers").insert(id, server);
     }
 
-    /// A server like `name` under another name, whose label says so too; its number.
+    /// Copies the server `name`, with `other` as its name and `node` label. Returns the id of the copy.
     ///
     /// # Panics
-    /// If there is no such server.
+    /// Panics if no server has that name.
     #[must_use]
     pub fn copy_server(&self, name: &str, other: &str) -> u64 {
         let mut world = self.world();
@@ -188,14 +191,14 @@ impl FakeHetzner {
         id
     }
 
-    /// Someone has a Storage Box of this name, all of whose doors are shut.
+    /// Adds an operator's Storage Box, with all access protocols disabled.
     pub fn put_box(&self, name: &str, username: &str, server: &str) {
         let mut world = self.world();
         let id = world.fresh();
         world.table("storage_boxes").insert(id, boxes::persons(id, name, username, server));
     }
 
-    /// Someone switches all on of every Storage Box.
+    /// Enables Samba, WebDAV and external access on every Storage Box.
     pub fn open_boxes(&self) {
         for found in self.world().table("storage_boxes").values_mut() {
             found["access_settings"] =
@@ -203,19 +206,19 @@ impl FakeHetzner {
         }
     }
 
-    /// The project has no Storage Box any more.
+    /// Removes all Storage Boxes from the project.
     pub fn without_boxes(&self) {
         self.world().table("storage_boxes").clear();
     }
 
-    /// Someone switches WebDAV off of every Storage Box.
+    /// Disables WebDAV on every Storage Box.
     pub fn shut_boxes(&self) {
         for found in self.world().table("storage_boxes").values_mut() {
             found["access_settings"]["webdav_enabled"] = false.into();
         }
     }
 
-    /// From now on something goes wrong.
+    /// Adds a fault injection rule.
     pub fn inject(&self, rule: Rule) {
         self.world().rules.push(rule);
     }
@@ -224,7 +227,7 @@ impl FakeHetzner {
 impl Drop for FakeHetzner {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Requests that hang go with it.
+            // Do not wait for hung requests. They are dropped with the runtime.
             runtime.shutdown_background();
         }
     }

@@ -1,4 +1,4 @@
-//! Servers: made, powered, deleted.
+//! The fake API's endpoints for creating, powering on and deleting servers.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use super::Shared;
 use super::http::Answer;
 use super::world::{Refusal, World, id};
 
-/// The longest user-data, in characters.
+/// Maximum length of the user data, in characters.
 const USER_DATA: usize = 32_768;
-/// No placement group has more servers.
+/// Maximum number of servers in a placement group.
 const GROUP: usize = 10;
 
 pub(super) fn create(shared: &Arc<Shared>, body: &Value) -> Answer {
@@ -39,7 +39,7 @@ pub(super) fn create(shared: &Arc<Shared>, body: &Value) -> Answer {
     Ok((201, answer))
 }
 
-/// A machine that is being made, until this is dropped.
+/// A guard that marks a server's machine as being created, until it is dropped.
 struct Coming(Arc<Shared>, u64);
 
 impl Drop for Coming {
@@ -48,7 +48,7 @@ impl Drop for Coming {
     }
 }
 
-/// Type, location and image, where all are as they should be.
+/// Validates a create request and returns its server type, location and image.
 fn checked(world: &World, body: &Value) -> Result<[Value; 3], Refusal> {
     let text = |key: &str| body[key].as_str().unwrap_or_default();
     let invalid = |what: &str| (422, "invalid_input", format!("invalid input in field '{what}'"));

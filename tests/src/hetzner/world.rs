@@ -1,4 +1,4 @@
-//! The project's state: everything there is, by kind and number, as the JSON that the API shows.
+//! The fake project's state: all resources, indexed by kind and id, as the JSON that the API returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,53 +7,53 @@ use serde_json::{Map, Value, json};
 use super::catalogue;
 use super::faults::{Fault, Rule};
 
-/// A refusal: the status, the API's code, a sentence.
+/// An API error, as (HTTP status, error code, message).
 pub(super) type Refusal = (u16, &'static str, String);
 
-/// A request that came.
+/// A request that the fake received.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Seen {
-    /// Its method.
+    /// The HTTP method.
     pub method: String,
-    /// Its path, after the version.
+    /// The path, without the API version.
     pub path: String,
-    /// Its query.
+    /// The query string.
     pub query: String,
-    /// Its body.
+    /// The JSON body, or null if there is none.
     pub body: Value,
 }
 
-/// The project.
+/// The state of the fake project.
 pub struct World {
     tables: BTreeMap<&'static str, BTreeMap<u64, Value>>,
-    /// Actions that run: the request with which each ends.
+    /// Maps the id of each running action to the request count at which it finishes.
     due: BTreeMap<u64, u64>,
-    /// Servers whose machines are just being made: no action on them ends before.
+    /// Servers whose machines are still being created. Their actions cannot finish yet.
     pub(super) coming: BTreeSet<u64>,
     next_id: u64,
-    /// How many requests came.
+    /// The number of requests received.
     pub requests: u64,
-    /// All of them.
+    /// All requests received, in order.
     pub log: Vec<Seen>,
-    /// What goes wrong.
+    /// The fault injection rules.
     pub rules: Vec<Rule>,
-    /// An action ends so many requests after it was begun.
+    /// The duration of an action, counted in requests.
     pub action_takes: u64,
-    /// No page is longer.
+    /// The maximum number of items per page.
     pub page_cap: usize,
-    /// No project has more servers.
+    /// The maximum number of servers in the project.
     pub server_limit: usize,
-    /// Requests an hour, and what is left of them; they do not come back.
+    /// The rate limit, as (requests per hour, requests remaining). It is never replenished.
     pub budget: (u64, u64),
-    /// How many machines of a type are left at a location; all others are without end.
+    /// The remaining capacity per (server type, location). Pairs that are not listed are unlimited.
     pub stock: BTreeMap<(String, String), usize>,
-    /// User and host of every Storage Box, once it is made.
+    /// The (user name, host) that every new Storage Box gets.
     pub storage: (String, String),
-    /// The host of all accounts beside the main one; `None`: each has one that is called after it, as in earnest.
+    /// The host of all sub-accounts. With `None`, each has a host named after it, as in the real API.
     pub accounts_at: Option<String>,
-    /// So many of them were ever made.
+    /// The number of sub-accounts ever created.
     pub(super) accounts: usize,
-    /// Actions with these commands end badly, each once: command and code.
+    /// Actions that will fail, as (command, error code). Each entry applies once.
     pub failing_actions: Vec<(&'static str, &'static str)>,
 }
 
@@ -89,25 +89,25 @@ impl World {
         }
     }
 
-    /// Everything of a kind: `servers`, `firewalls`, `placement_groups`, `ssh_keys`, …
+    /// Returns all resources of a kind, such as `servers`, `firewalls`, `placement_groups` or `ssh_keys`.
     #[must_use]
     pub fn all(&self, kind: &str) -> Vec<Value> {
         self.tables.get(kind).into_iter().flat_map(|table| table.values().cloned()).collect()
     }
 
-    /// The names of everything of a kind.
+    /// Returns the names of all resources of a kind.
     #[must_use]
     pub fn names(&self, kind: &str) -> BTreeSet<String> {
         self.all(kind).iter().filter_map(|thing| thing["name"].as_str().map(str::to_owned)).collect()
     }
 
-    /// So many requests of this kind came.
+    /// Returns the number of requests received with this method and exact path.
     #[must_use]
     pub fn count(&self, method: &str, path: &str) -> usize {
         self.log.iter().filter(|seen| seen.method == method && seen.path == path).count()
     }
 
-    /// Nothing of these types is to be had but at `location`.
+    /// Makes all server types unavailable everywhere except at `location`.
     pub fn sell_out_but(&mut self, location: &str) {
         for (place, ..) in catalogue::LOCATIONS.iter().filter(|(place, ..)| *place != location) {
             for kind in self.names("server_types") {
@@ -120,7 +120,7 @@ impl World {
         self.tables.entry(kind).or_default()
     }
 
-    /// A server is no more, and in no placement group.
+    /// Removes a server from the project and from its placement group.
     pub(super) fn forget_server(&mut self, id: u64) {
         self.table("servers").remove(&id);
         for group in self.table("placement_groups").values_mut() {
@@ -140,7 +140,7 @@ impl World {
         self.next_id + 4_000_000_000
     }
 
-    /// A name is had once.
+    /// Fails with `uniqueness_error` if a resource of this kind already has `name`.
     pub(super) fn unique(&self, kind: &str, name: &str) -> Result<(), Refusal> {
         match self.names(kind).contains(name) {
             true => Err((409, "uniqueness_error", format!("{kind} name is already used"))),
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// A request came: time goes on, and actions end. The fault that hits it.
+    /// Records a request, advances time and finishes the actions that are due. Returns the fault to inject, if any.
     pub(super) fn tick(&mut self, seen: Seen) -> Option<Fault> {
         self.requests += 1;
         let is_over = |(action, due): &(&u64, &u64)| {
@@ -168,14 +168,14 @@ impl World {
         fault
     }
 
-    /// Takes one request off the budget, if there is one.
+    /// Counts one request against the rate limit. Returns `false` if the limit is exhausted.
     pub(super) fn spend(&mut self) -> bool {
         let had = self.budget.1 > 0;
         self.budget.1 = self.budget.1.saturating_sub(1);
         had
     }
 
-    /// Begins an action; as the API shows it.
+    /// Starts an action and returns its JSON representation.
     pub(super) fn begin(&mut self, command: &str, kind: &str, resource: u64) -> Value {
         let id = self.fresh();
         let action = json!({"id": id, "command": command, "status": "running", "progress": 0,
@@ -186,7 +186,7 @@ impl World {
         action
     }
 
-    /// Is an action at work on it?
+    /// Returns whether an action is running on the resource.
     pub(super) fn is_locked(&self, resource: u64) -> bool {
         let about =
             |action: &u64| self.get("actions", *action).is_ok_and(|a| a["resources"][0]["id"] == resource);
@@ -224,7 +224,7 @@ impl World {
         }
         let was = self.get("servers", server).map(|server| server["status"].clone()).unwrap_or_default();
         let status = match (command.as_str(), failure) {
-            // What could not be made is of no use, whatever is done to it.
+            // A server whose creation failed stays unusable, even if a later action succeeds.
             ("create_server", Some(_)) => "unknown",
             ("create_server", None) => "starting",
             ("start_server", None) if was != "unknown" => "running",
@@ -233,14 +233,14 @@ impl World {
         self.edit("servers", server, json!({"status": status}));
     }
 
-    /// Changes these fields, if it is there.
+    /// Merges the fields of `change` into the resource, if it exists.
     pub(super) fn edit(&mut self, kind: &'static str, id: u64, change: Value) {
         if let (Some(Value::Object(thing)), Value::Object(change)) = (self.table(kind).get_mut(&id), change) {
             thing.extend(change);
         }
     }
 
-    /// The things of a kind that the query asks for.
+    /// Returns the resources of a kind that match the query's filters.
     pub(super) fn select(&self, kind: &str, query: &[(String, String)]) -> Vec<Value> {
         let asked =
             |key: &str| query.iter().filter(|(k, _)| k == key).map(|(_, v)| v.as_str()).collect::<Vec<_>>();
@@ -257,7 +257,7 @@ impl World {
     }
 }
 
-/// Do the labels have what `a=b,c==d,e` asks for?
+/// Returns whether `labels` match a label selector such as `a=b,c==d,e`.
 pub(super) fn matches(selector: &str, labels: &Value) -> bool {
     let empty = Map::new();
     let labels = labels.as_object().unwrap_or(&empty);

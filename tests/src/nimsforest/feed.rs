@@ -1,4 +1,4 @@
-//! Who sends messages into RIVER, and counts what was acknowledged.
+//! A publisher that sends numbered messages to the RIVER stream and records which ones were acknowledged.
 
 use std::collections::HashSet;
 use std::net::Ipv4Addr;
@@ -16,25 +16,26 @@ use crate::client::Client;
 use crate::http;
 use crate::lab::Lab;
 
-/// Where messages go.
+/// The subject that messages are published to.
 pub const SUBJECT: &str = "river.general.test";
-/// One try; a message is sent again, under the same id, until it is acknowledged.
+/// Timeout for one attempt. A message is resent with the same id until it is acknowledged.
 const ONE_TRY: Duration = Duration::from_secs(2);
-/// Between two messages.
+/// Delay between messages.
 const PACE: Duration = Duration::from_millis(10);
-/// Each publisher of a test has numbers of its own.
+/// The first message number of the next publisher. Each publisher gets its own range.
 static NEXT: AtomicU64 = AtomicU64::new(1_000_000);
 
-/// What was sent.
+/// The statistics of a publisher's run.
 #[derive(Debug, Clone, Default)]
 pub struct Sent {
-    /// Numbers of the messages that were acknowledged.
+    /// The numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
     /// The longest time between two acknowledgements.
     pub longest_gap: Duration,
 }
 
-/// A publisher on one host, by whichever server runs there, and wherever that listens at the moment.
+/// A background publisher on one host. It connects to whichever server currently runs there, on its current client
+/// port.
 #[derive(Debug)]
 pub struct Feed {
     stop: Arc<AtomicBool>,
@@ -43,15 +44,15 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Begins on host `n`, with messages to `river.general.test`.
+    /// Starts publishing to `river.general.test` on host `n`.
     ///
     /// # Panics
-    /// If the host is not there.
+    /// Panics if the host does not exist.
     #[must_use]
     pub fn start(lab: &Lab, n: usize) -> Self {
         let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
-        // A thread's threads are where it is.
+        // A new thread inherits the network namespace of the thread that spawns it.
         let thread = lab.inside(n, || {
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -61,16 +62,16 @@ impl Feed {
         Self { stop, count, thread }
     }
 
-    /// How many were acknowledged so far.
+    /// Returns the number of messages acknowledged so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Ends, and tells.
+    /// Stops the publisher and returns its statistics.
     ///
     /// # Panics
-    /// If the publisher did.
+    /// Panics if the publisher thread panicked.
     #[must_use]
     pub fn stop(self) -> Sent {
         self.stop.store(true, Ordering::Relaxed);
@@ -98,7 +99,7 @@ async fn send(stop: &AtomicBool, count: &AtomicUsize) -> Sent {
             {
                 break;
             }
-            // Its server may have gone, and another listen elsewhere.
+            // Reconnect, because the server may have been replaced by one on a different port.
             connection = None;
             tokio::time::sleep(PACE).await;
         }
@@ -111,7 +112,7 @@ async fn send(stop: &AtomicBool, count: &AtomicUsize) -> Sent {
     sent
 }
 
-/// A message with this number, as NimsForest's general tree takes it from [`SUBJECT`].
+/// Builds the message with this number, in the format that NimsForest's general tree expects on [`SUBJECT`].
 #[must_use]
 pub fn message(number: u64) -> String {
     let payload = json!({ "type": "data.received", "source": "test", "data": number }).to_string();
@@ -125,8 +126,10 @@ async fn connect() -> Option<Connection> {
     tokio::time::timeout(ONE_TRY, connecting).await.ok()?.ok()
 }
 
-/// Where the server of this host takes clients. One that does not listen yet is not asked; where another did that, /varz
-/// tells port 0 for ever, and there is the port that stays.
+/// Returns the client port of this host's server.
+///
+/// `/varz` is queried only once the server is listening. If another caller queried it earlier, it reports port 0
+/// permanently, and the fixed port 4222 is returned instead.
 pub(super) fn client_port() -> Option<u16> {
     let ask =
         |path| http::get((Ipv4Addr::LOCALHOST, 8222).into(), path).ok().filter(|answer| answer.code == 200);
@@ -143,7 +146,7 @@ async fn acknowledged(to: &Connection, headers: &HeaderMap, message: &str) -> bo
     answer.is_some_and(|answer| answer["stream"] == "RIVER" && answer["error"].is_null())
 }
 
-/// The numbers of the messages that lie in RIVER; `None` where nobody tells.
+/// Returns the numbers of the messages stored in RIVER, or `None` if the stream cannot be read.
 #[must_use]
 pub fn stored(client: &Client) -> Option<HashSet<u64>> {
     client.run(async |jetstream| {
@@ -161,7 +164,7 @@ pub fn stored(client: &Client) -> Option<HashSet<u64>> {
     })
 }
 
-/// The number in a message of ours: base64 of JSON that holds base64 of JSON.
+/// Extracts the number from a stored message, which is base64-encoded JSON that contains base64-encoded JSON.
 fn number_of(message: &Value) -> Option<u64> {
     let decode =
         |data: &Value| -> Option<Value> { serde_json::from_slice(&BASE64.decode(data.as_str()?).ok()?).ok() };

@@ -1,6 +1,8 @@
-//! Forests whose engine is NimsForest, played by the stand-in, each node on a host of its own: it takes the standard
-//! ports of all addresses. A publisher counts what was acknowledged, and the stand-in's record tells what the
-//! application got, and whether two ever lived at one time.
+//! Test forests whose engine is the fake NimsForest. Each node has its own host, because NimsForest binds the standard
+//! ports on all addresses.
+//!
+//! A publisher records which messages were acknowledged. The fake's event log shows which messages the application
+//! received, and whether two instances ever ran at the same time.
 
 mod feed;
 mod record;
@@ -21,9 +23,11 @@ use crate::node::{Node, NodeBuilder, node};
 use crate::wait::{until, until_value};
 use crate::{nats, programs, stand_in};
 
-/// Writes a program that is the stand-in with variables of its own: an agent hands none of its environment on. The
-/// nats-server inside is of NimsForest's version, and it waits longer for JetStream than the real one does, whom a
-/// loaded machine would make start twice; both can be said otherwise in `variables`.
+/// Writes a wrapper script that runs the fake NimsForest with `variables`, because the agent does not pass on its own
+/// environment.
+///
+/// By default the fake uses the nats-server version that NimsForest embeds. It also waits longer for JetStream than the
+/// real NimsForest, which would have to start twice on a loaded machine. `variables` can override both defaults.
 pub fn program(path: &Path, variables: &[(&str, &str)]) {
     let server = nats::oldest_supported().display().to_string();
     let usual = [("STAND_IN_NATS_SERVER", &*server), ("STAND_IN_TIMEOUT", "100000")];
@@ -35,34 +39,35 @@ pub fn program(path: &Path, variables: &[(&str, &str)]) {
     programs::script(path, &text);
 }
 
-/// Nodes on hosts of a lab, with one share.
+/// A forest whose nodes run on simulated hosts and use one share.
 #[derive(Debug)]
 pub struct Forest {
-    // Dropped first: it ends what runs on the hosts.
-    /// The nodes; node `n` (from 1) is on host `n`.
+    // Declared first so that it is dropped first, which stops the processes on the hosts.
+    /// The nodes. Node `n`, counted from 1, runs on host `n`.
     pub nodes: Vec<Node>,
     /// The hosts.
     pub lab: Lab,
-    /// The registry's directory `share`, the program `forest`, and the stand-in's record.
+    /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake's event log.
     pub dir: tempfile::TempDir,
-    /// The nats-server beside NimsForest, for nodes still to come: of its own version.
+    /// The standalone nats-server binary for nodes that are added from now on. It defaults to the version that
+    /// NimsForest embeds.
     pub server: PathBuf,
 }
 
 impl Forest {
-    /// So many hosts, and no node yet.
+    /// Creates a forest with `hosts` hosts and no nodes.
     ///
     /// # Panics
-    /// As [`Lab::new`], which needs root.
+    /// Panics if [`Lab::new`] fails. It requires root.
     #[must_use]
     pub fn new(hosts: usize) -> Self {
         Self::with(hosts, &[])
     }
 
-    /// The same with variables of the stand-in's for all nodes.
+    /// Creates a forest like [`Forest::new`], with extra environment variables for the fake on every node.
     ///
     /// # Panics
-    /// As [`Forest::new`].
+    /// Panics if the hosts cannot be created.
     #[must_use]
     pub fn with(hosts: usize, variables: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().expect("a temp directory");
@@ -76,7 +81,7 @@ impl Forest {
         forest
     }
 
-    /// Writes another program that keeps this forest's record; its path.
+    /// Writes a wrapper script `name` that uses this forest's event log and fault file, and returns its path.
     pub fn program(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
         let [record, faults] = ["record.jsonl", "faults"].map(|name| self.path(name).display().to_string());
         let own = [("STAND_IN_RECORD", &*record), ("STAND_IN_FAULTS", &*faults)];
@@ -84,19 +89,19 @@ impl Forest {
         self.path(name)
     }
 
-    /// A path beside the share.
+    /// Returns the path of `name` in the forest's directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Describes the next node, on the next host.
+    /// Returns a builder for the next node, on the next host.
     #[must_use]
     pub fn next(&self) -> NodeBuilder {
         self.next_by(&self.path("forest"))
     }
 
-    /// The same with an engine of its own.
+    /// Returns a builder for the next node, with the engine binary `engine`.
     #[must_use]
     pub fn next_by(&self, engine: &Path) -> NodeBuilder {
         let n = self.nodes.len() + 1;
@@ -113,15 +118,16 @@ impl Forest {
         self.nodes.push(started);
     }
 
-    /// The faults of the next starts of NimsForest, on whichever node: names of the stand-in's, or `none`.
+    /// Sets the faults for the next starts of NimsForest on any node, one per start. Each entry is a fault name of the
+    /// fake, or `none`.
     ///
     /// # Panics
-    /// If they cannot be written.
+    /// Panics if the fault file cannot be written.
     pub fn faults(&self, faults: &[&str]) {
         fs::write(self.path("faults"), faults.join("\n")).expect("the faults");
     }
 
-    /// Waits until all pass, in a group of `size`.
+    /// Waits until every node is healthy and reports a meta group of `size` servers.
     #[track_caller]
     pub fn until_well(&self, size: usize) {
         for node in &self.nodes {
@@ -136,7 +142,7 @@ impl Forest {
         }
     }
 
-    /// What host `n` answers itself at `port`; null while nobody does.
+    /// Requests `path` from `port` on host `n` over loopback. Returns the JSON response, or null if there is none.
     #[must_use]
     pub fn ask(&self, n: usize, port: u16, path: &str) -> Value {
         let url = format!("http://localhost:{port}{path}");
@@ -144,40 +150,40 @@ impl Forest {
         serde_json::from_str(&answer).unwrap_or_default()
     }
 
-    /// An anonymous client of the server that runs on host `n` now, or soon.
+    /// Waits for a server on host `n` and connects an anonymous client to it.
     #[must_use]
     #[track_caller]
     pub fn client(&self, n: usize) -> Client {
         self.lab.inside(n, || {
             let port = until("a server takes clients on the host", feed::client_port);
-            // NimsForest's next life takes another port; the agent forwards to it from the one that stays.
+            // NimsForest picks a new port when it restarts. The agent forwards the fixed port 4222 to it.
             Client::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
         })
     }
 
-    /// What all stand-ins of this forest lived through so far.
+    /// Returns the events that all fakes of this forest have logged so far.
     #[must_use]
     pub fn record(&self) -> Record {
         Record::read(&self.path("record.jsonl"))
     }
 
-    /// How many lives came to be operational.
+    /// Returns the number of NimsForest runs that became operational.
     #[must_use]
     pub fn operational(&self) -> usize {
-        // Asked again and again, of thousands of lines: they are not read one by one.
+        // This is polled and the log has thousands of lines, so count matches instead of parsing each line.
         let record = fs::read_to_string(self.path("record.jsonl")).unwrap_or_default();
         record.matches(r#""what":"operational""#).count()
     }
 
-    /// Waits until each of these messages has reached the application, or lies in RIVER as host `n` tells, and checks
-    /// that no two lives of NimsForest overlapped.
+    /// Waits until every acknowledged message has reached the application or is stored in RIVER, as read through host
+    /// `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
     pub fn nothing_is_lost(&self, n: usize, sent: &Sent) {
         let client = self.client(n);
         until_value(
             &format!("none of {} acknowledged messages is missing", sent.acknowledged.len()),
             || {
-                // First what is stored: a message leaves the stream once the record has it.
+                // Read the stream first, because a message leaves it only after the event log has recorded it.
                 let stored = stored(&client);
                 self.record().missing(&sent.acknowledged, &stored)
             },

@@ -1,4 +1,4 @@
-//! The stand-in's record, read.
+//! Reads the event log of the fake NimsForest.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -6,29 +6,29 @@ use std::path::Path;
 
 use serde_json::Value;
 
-/// One life of NimsForest. Times are milliseconds since 1970.
+/// One run of NimsForest. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Life {
-    /// Whose.
+    /// The id of the node that it ran on.
     pub node: String,
-    /// Its process.
+    /// The process id.
     pub pid: u32,
-    /// When it was started.
+    /// The time at which the run started.
     pub begun: i64,
-    /// When it said that it is fully operational.
+    /// The time at which the run reported that it was fully operational.
     pub operational: Option<i64>,
-    /// When it ended by itself or by TERM; `None` for one that was killed, or lives.
+    /// The time at which the run exited by itself or on SIGTERM. `None` if it was killed or is still running.
     pub ended: Option<i64>,
 }
 
-/// All lines so far.
+/// A snapshot of the event log.
 #[derive(Debug, Clone, Default)]
 pub struct Record {
     lines: Vec<Value>,
 }
 
 impl Record {
-    /// Reads it; where there is none, nothing was lived through.
+    /// Reads the event log at `path`. A missing file counts as empty.
     #[must_use]
     pub fn read(path: &Path) -> Self {
         let text = fs::read_to_string(path).unwrap_or_default();
@@ -40,7 +40,7 @@ impl Record {
         self.lines.iter().filter(move |line| line["what"] == what)
     }
 
-    /// Every life, in the order of their beginnings.
+    /// Returns all runs, in the order in which they started.
     #[must_use]
     pub fn lives(&self) -> Vec<Life> {
         let mut lives: Vec<Life> = Vec::new();
@@ -63,7 +63,7 @@ impl Record {
         lives
     }
 
-    /// Who began while another still lived, in words. Each looked itself, at its beginning.
+    /// Describes each run that started while another was still running. Every run checks this itself at startup.
     #[must_use]
     pub fn overlaps(&self) -> Vec<String> {
         let words =
@@ -71,7 +71,7 @@ impl Record {
         self.of("beside").map(words).collect()
     }
 
-    /// How often the application took each numbered message out of RIVER.
+    /// Returns how often the application consumed each numbered message from RIVER.
     #[must_use]
     pub fn taken(&self) -> HashMap<u64, usize> {
         let mut taken = HashMap::new();
@@ -81,13 +81,14 @@ impl Record {
         taken
     }
 
-    /// The numbered messages that went all the way, into SOIL.
+    /// Returns the numbers of the messages that passed through the whole pipeline into SOIL.
     #[must_use]
     pub fn stored(&self) -> HashSet<u64> {
         self.of("stored").filter_map(number).collect()
     }
 
-    /// Which of `numbers` neither the application got nor is in RIVER; `None` where nobody tells what is in there.
+    /// Returns those of `numbers` that the application did not receive and that are not in RIVER. Returns `None` if the
+    /// contents of RIVER are unknown.
     #[must_use]
     pub fn missing(&self, numbers: &[u64], in_river: &Option<HashSet<u64>>) -> Option<Vec<u64>> {
         let (taken, in_river) = (self.taken(), in_river.as_ref()?);
@@ -96,7 +97,7 @@ impl Record {
     }
 }
 
-/// The number in a message, which a webhook wraps.
+/// Extracts the number from a logged message. A webhook nests it under `body`.
 fn number(line: &Value) -> Option<u64> {
     let payload = &line["payload"];
     payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64())
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lives_and_messages_are_read() {
+    fn event_log_yields_runs_overlaps_and_missing_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
         let text = r#"{"time":1,"node":"a","pid":5,"what":"begun","start":7}

@@ -1,6 +1,8 @@
-//! The application above the NATS server: trees take messages out of RIVER and drop them as leaves on core NATS, nims
-//! catch those and write to HUMUS, and the decomposer brings that into SOIL. It starts in the real order, so it loses
-//! what the real one loses: what waits in RIVER at its start is taken before any nim listens.
+//! Emulates NimsForest's application layer. Trees consume messages from RIVER and publish them as leaves on core NATS.
+//! Nims subscribe to the leaves and write to HUMUS, and the decomposer copies HUMUS into SOIL.
+//!
+//! The components start in the real order, so the fake loses the same messages as NimsForest: those waiting in RIVER at
+//! startup are consumed before any nim has subscribed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use super::library::{Failure, Library};
 use super::record::Record;
 use super::{log, say};
 
-/// What the nims catch.
+/// The subjects that the nims subscribe to.
 const LEAVES: [&str; 6] = [
     "payment.completed",
     "payment.failed",
@@ -34,7 +36,8 @@ pub(super) struct Application {
 }
 
 impl Application {
-    /// Starts all but the configured part. `Err` is the line with which the real program ends.
+    /// Starts all components except those configured in `forest.yaml`. An error is the last log line of the real
+    /// NimsForest.
     pub(super) async fn start(library: Library, record: Arc<Record>) -> Result<Self, String> {
         let own = Self { library, record };
         for (what, config) in [("river", river()), ("humus", humus()), ("soil", soil())] {
@@ -62,7 +65,8 @@ impl Application {
         Ok(own)
     }
 
-    /// A new observer of RIVER. Its leaves go to `publishes`, or to where their content says.
+    /// Creates a new observer (a durable consumer) on RIVER. It publishes leaves to `publishes`, or by default to a
+    /// subject chosen by the message type.
     pub(super) async fn watch(&self, pattern: &str, publishes: Option<&str>) -> Result<(), Failure> {
         let name = format!("observer-{}", jiff::Timestamp::now().as_nanosecond());
         let mut messages = self.library.bind("RIVER", &name, pattern).await?;
@@ -85,7 +89,7 @@ impl Application {
     async fn drop_leaf(&self, subject: String, payload: &Value) {
         let data = BASE64.encode(payload.to_string());
         let leaf = json!({ "subject": subject, "data": data, "source": "tree" }).to_string();
-        // Whoever listens gets it; that nobody does is no error.
+        // Core NATS delivers to current subscribers only. Having none is not an error.
         let _ = self.library.client.publish(subject, leaf.into()).await;
     }
 
@@ -95,7 +99,7 @@ impl Application {
         }
     }
 
-    /// The nims.
+    /// Starts the nims, which write every leaf to HUMUS.
     async fn listen(&self) -> Result<(), async_nats::SubscribeError> {
         let mut subscribers: Vec<Subscriber> = Vec::new();
         for leaf in LEAVES {
@@ -118,7 +122,7 @@ impl Application {
         Ok(())
     }
 
-    /// The one consumer that a second NimsForest cannot have.
+    /// Starts the decomposer. Its consumer can be bound only once, so a second NimsForest fails here.
     async fn decompose(&self) -> Result<(), Failure> {
         let mut composts = self.library.bind("HUMUS", "decomposer", "humus.>").await?;
         let own = self.clone();
@@ -140,13 +144,13 @@ impl Application {
     }
 }
 
-/// The words for an observer that could not be made.
+/// Returns NimsForest's error message for an observer that could not be created.
 pub(super) fn not_watched(pattern: &str, err: &impl std::fmt::Display) -> String {
     format!("failed to watch pattern {pattern}: failed to observe river pattern {pattern}: {err}")
 }
 
-/// What a message of RIVER, or a leaf, holds in its `data`: base64 of JSON. What is no JSON is null, as for messages
-/// without it; only one of another shape is refused.
+/// Decodes the `data` field of a RIVER message or a leaf, which is base64-encoded JSON. A missing field or non-JSON
+/// content yields null. Only a malformed envelope is an error.
 fn content(message: &Message) -> Result<Value, ()> {
     let outer: Value = serde_json::from_slice(&message.payload).map_err(drop)?;
     match &outer["data"] {
@@ -170,7 +174,8 @@ fn leaf_of(payload: &Value) -> &'static str {
     }
 }
 
-/// The key in SOIL: of one message always the same, where the real program's has the second in it.
+/// Returns the SOIL key for a message. A numbered message always gets the same key, whereas the real NimsForest
+/// includes the current second.
 fn entity(payload: &Value) -> String {
     match payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64()) {
         Some(number) => format!("data-record-{number}"),

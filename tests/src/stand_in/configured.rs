@@ -1,5 +1,5 @@
-//! The part of the application that forest.yaml configures: trees with observers of their own, webhooks, and the
-//! program's own HTTP. Whatever fails here is a warning, and the program goes on without it.
+//! Emulates the components that `forest.yaml` configures: trees with their own observers, webhooks and NimsForest's
+//! HTTP API. A failure here is only a warning, and the process continues without them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -54,13 +54,13 @@ struct Part {
     prompt: PathBuf,
 }
 
-/// Where it looks: what it was told if that is there, else beside itself.
+/// Finds the configuration file: the given path if it exists, otherwise the first default location that does.
 fn find(told: Option<&Path>) -> Option<PathBuf> {
     let usual = ["config/forest.yaml", "/etc/nimsforest/forest.yaml", "forest.yaml"].map(Path::new);
     told.into_iter().chain(usual).find(|path| path.exists()).map(Path::to_owned)
 }
 
-/// Starts it, if there is a configuration.
+/// Starts the configured components, if there is a configuration file.
 pub(super) async fn start(settings: &Settings, application: &Application) {
     let Some(path) = find(settings.config.as_deref()) else { return };
     say(&format!("\n🌳 Loading YAML-configured runtime...\n   Config: {}", path.display()));
@@ -100,7 +100,7 @@ fn read(path: &Path) -> Result<Config, String> {
     Ok(config)
 }
 
-/// A treehouse's script and a nim's prompt have to be there.
+/// Checks that each treehouse's script and each nim's prompt exists.
 fn parts(config: &Config, beside: &Path) -> Result<(), String> {
     let houses = config.treehouses.iter().map(|(name, part)| ("treehouse", name, &part.script));
     let nims = config.nims.iter().map(|(name, part)| ("nim", name, &part.prompt));
@@ -141,7 +141,8 @@ async fn trees(
     Ok(())
 }
 
-/// Webhooks put what they are sent into RIVER, and say whether it is there.
+/// Starts the webhook server. A webhook publishes the request body to RIVER, and its status code shows whether that
+/// succeeded.
 async fn webhooks(settings: &Settings, config: &Config, application: &Application) -> Option<JoinHandle<()>> {
     let sources: Vec<_> =
         config.sources.iter().filter(|(_, source)| source.r#type == "http_webhook").collect();
@@ -166,7 +167,7 @@ async fn webhooks(settings: &Settings, config: &Config, application: &Applicatio
     serve("WebhookServer", &settings.webhooks, router).await
 }
 
-/// A taken address is a line in the log and nothing more.
+/// Serves `router` at `at`. A failure to bind is only logged.
 async fn serve(name: &str, at: &str, router: Router) -> Option<JoinHandle<()>> {
     match tokio::net::TcpListener::bind(at).await {
         Ok(listener) => Some(tokio::task::spawn(async move {

@@ -1,28 +1,29 @@
-//! Faults on demand: those of the real program that do not come by themselves when a test wants them, and some that
-//! any program may have.
+//! Injectable faults: failures of the real NimsForest that a test cannot trigger reliably, and some generic process
+//! failures.
 
 use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 
-/// One start's fault.
+/// A fault that applies to one start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Exits 1 because its consumer is bound, though nobody has it: seen now and then after a death.
+    /// Exits with code 1 because its consumer is reported as bound although it has no subscriber. This occasionally
+    /// happens after a crash.
     ConsumerBound,
-    /// Exits 1 because nobody answers when it makes its first observer.
+    /// Exits with code 1 because creating the first observer times out.
     ObserverTimeout,
-    /// Exits 1 as if no peer answered.
+    /// Exits with code 1 as if no peer were reachable.
     NoRoute,
-    /// The same at an observer of forest.yaml: it goes on, without its configured part.
+    /// Times out creating an observer from `forest.yaml`, and continues without the configured components.
     HalfStart,
-    /// Starts its server, and never gets further.
+    /// Starts the embedded server, then hangs.
     Stuck,
-    /// Only the NATS server inside, and no application: what the real program never is.
+    /// Runs only the embedded server, without the application. The real NimsForest never does this.
     ServerOnly,
-    /// Exits at once.
+    /// Exits immediately with this code.
     Exit(u8),
-    /// Takes no notice of TERM and INT.
+    /// Ignores SIGTERM and SIGINT.
     IgnoreTerm,
     /// Logs 100 MB as fast as it can.
     Flood,
@@ -48,7 +49,7 @@ impl FromStr for Fault {
     }
 }
 
-/// Takes the first line out of the file, where there is one: a fault, or `none`.
+/// Removes the first line of the file, if there is one, and parses it as a fault name or `none`.
 pub(super) fn take(path: &Path) -> Result<Option<Fault>, String> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
@@ -64,14 +65,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_by_name() {
+    fn fault_names_are_parsed_and_unknown_names_are_rejected() {
         assert_eq!("exit:3".parse(), Ok(Fault::Exit(3)));
         assert_eq!("consumer_bound".parse(), Ok(Fault::ConsumerBound));
         assert!("exit:".parse::<Fault>().is_err() && "mood".parse::<Fault>().is_err());
     }
 
     #[test]
-    fn each_start_takes_one() {
+    fn each_start_consumes_one_line_of_the_fault_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("faults");
         assert_eq!(take(&path), Ok(None));

@@ -1,5 +1,5 @@
-//! JetStream as the real program's client library asks it: which questions in which order, how long it waits, and the
-//! words of its errors.
+//! Emulates the JetStream client library of the real NimsForest: the order of its requests, its timeouts and its error
+//! messages.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use async_nats::{Client, HeaderMap, Message, RequestErrorKind, Subscriber};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// How long one question waits.
+/// Timeout for one request.
 const ONE_QUESTION: Duration = Duration::from_secs(5);
-/// Between two tries to publish where nobody takes messages, and how many there are.
+/// The (retry delay, number of attempts) for a publish that has no responders.
 const NOBODY: (Duration, usize) = (Duration::from_millis(250), 3);
-/// No such consumer.
+/// The JetStream error code for a consumer that does not exist.
 const NO_CONSUMER: u64 = 10014;
-/// There is one of that name, with another configuration.
+/// The JetStream error codes for an existing consumer with the same name and a different configuration.
 const EXISTS: [u64; 3] = [10013, 10105, 10148];
 
-/// Why a question failed; displayed as the library says it.
+/// A failed request. It is displayed with the real library's error message.
 #[derive(Debug)]
 pub(super) enum Failure {
     Unanswered,
@@ -41,12 +41,14 @@ impl fmt::Display for Failure {
 #[derive(Debug, Clone)]
 pub(super) struct Library {
     pub(super) client: Client,
-    /// How long all the tries of one question may take: [`ONE_QUESTION`], and more only on a loaded machine.
+    /// Total timeout for all attempts of one request. It is normally [`ONE_QUESTION`], and is raised only for loaded
+    /// machines.
     pub(super) patience: Duration,
 }
 
 impl Library {
-    /// `true` where the stream was made. As it stands it is taken; on any error it is made, with one copy.
+    /// Uses an existing stream unchanged, or creates it with one replica if the lookup fails for any reason. Returns
+    /// whether it created the stream.
     pub(super) async fn stream(&self, config: Value) -> Result<bool, Failure> {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let wait = self.patience.min(ONE_QUESTION);
@@ -56,7 +58,7 @@ impl Library {
         self.ask(&format!("STREAM.CREATE.{name}"), &config).await.map(|_| true)
     }
 
-    /// Binds a durable push consumer: one that exists as it is, under the inbox that it had.
+    /// Binds a durable push consumer. An existing consumer is used unchanged, with its previous inbox.
     pub(super) async fn bind(
         &self,
         stream: &str,
@@ -79,7 +81,7 @@ impl Library {
         let wanted = json!({ "stream_name": stream, "config": config });
         match self.ask(&format!("CONSUMER.DURABLE.CREATE.{stream}.{durable}"), &wanted).await {
             Ok(_) => Ok(messages),
-            // Another one was faster.
+            // Another client created the consumer first.
             Err(Failure::Refused { code, .. }) if EXISTS.contains(&code) => {
                 self.subscribe(self.inbox(stream, durable).await?).await
             }
@@ -91,7 +93,7 @@ impl Library {
         self.client.subscribe(inbox).await.map_err(|err| Failure::Library(err.to_string()))
     }
 
-    /// Where a consumer that is there delivers to, unless somebody listens there.
+    /// Returns the delivery subject of an existing consumer. Fails if the consumer is already bound.
     async fn inbox(&self, stream: &str, durable: &str) -> Result<String, Failure> {
         let info = self.ask(&format!("CONSUMER.INFO.{stream}.{durable}"), &Value::Null).await?;
         if info["push_bound"] == true {
@@ -100,7 +102,7 @@ impl Library {
         inbox_of(&info["config"])
     }
 
-    /// Publishes to a stream and waits for its word.
+    /// Publishes to a stream and waits for the acknowledgement.
     pub(super) async fn publish(
         &self,
         subject: &str,
@@ -126,7 +128,8 @@ impl Library {
             let left = end.saturating_duration_since(Instant::now());
             match self.ask_once(question, body, left.min(ONE_QUESTION)).await {
                 Err(Failure::Unanswered) if Instant::now() < end => {}
-                // No leader for ten seconds: told at once from then on, where there was silence before.
+                // After ten seconds without a leader, the server returns this error immediately instead of not
+                // responding.
                 Err(Failure::Refused { code: 10008, .. }) if Instant::now() + NOBODY.0 < end => {
                     tokio::time::sleep(NOBODY.0).await;
                 }
@@ -162,7 +165,8 @@ fn read(message: &Message) -> Result<Value, Failure> {
     }
 }
 
-/// The inbox of a consumer that is there; one that does not deliver all is not what the program wants.
+/// Returns the inbox from a consumer's configuration. Fails unless the deliver policy is `all`, which NimsForest
+/// requires.
 fn inbox_of(config: &Value) -> Result<String, Failure> {
     let policies = ["all", "last", "new", "by_start_sequence", "by_start_time", "last_per_subject"];
     let number = policies.iter().position(|policy| config["deliver_policy"] == *policy).unwrap_or_default();

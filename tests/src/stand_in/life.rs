@@ -1,4 +1,4 @@
-//! The stand-in's life: start, the faults it is told to have, signals, end.
+//! The fake NimsForest's lifecycle: startup, injected faults, signal handling and shutdown.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -19,13 +19,13 @@ use super::registry::{self, NodeInfo};
 use super::settings::Settings;
 use super::{configured, fail, say, server};
 
-/// What it waits after all is started.
+/// Delay between starting the last component and reporting that the process is operational.
 const SETTLING: Duration = Duration::from_millis(500);
 const FLOOD_BYTES: usize = 100 << 20;
-/// Where the server inside cannot start, the program goes on waiting for it.
+/// The error that NimsForest logs when it times out waiting for an embedded server that cannot start.
 const NO_SERVER: &str = "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
 
-/// Runs until it ends by itself or is told to.
+/// Runs until the process fails or is stopped by a signal.
 pub(super) async fn run(settings: &Settings) -> ExitCode {
     say("🌲 Starting NimsForest...");
     if let Some(Fault::Exit(code)) = settings.fault {
@@ -41,7 +41,7 @@ pub(super) async fn run(settings: &Settings) -> ExitCode {
     }
 }
 
-/// Everything before its server runs. `Err` is its last line.
+/// Loads the cluster configuration and spawns the embedded server. An error is the last log line.
 fn start(settings: &Settings) -> Result<(Child, Arc<Record>), String> {
     say("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
@@ -66,7 +66,7 @@ fn start(settings: &Settings) -> Result<(Child, Arc<Record>), String> {
 }
 
 fn spawn(settings: &Settings, info: &NodeInfo, own: IpAddr, peers: &[String]) -> Result<Child, String> {
-    // An empty ip is a route that never answers.
+    // An entry with an empty address becomes an unreachable route.
     let known: Result<Vec<IpAddr>, _> =
         peers.iter().filter(|ip| !ip.is_empty()).map(|ip| ip.parse()).collect();
     let mut routes = known.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))?;
@@ -81,7 +81,7 @@ struct Signals {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
     lame_duck: tokio::signal::unix::Signal,
-    /// Held so that HUP is caught; nobody reads it.
+    /// Held only so that SIGHUP is ignored.
     _hup: tokio::signal::unix::Signal,
 }
 
@@ -102,12 +102,12 @@ async fn live(settings: &Settings, mut server: Child, mut signals: Signals, reco
     let ended = loop {
         tokio::select! {
             line = &mut work => {
-                // Its end is abrupt, and its server's with it.
+                // NimsForest exits abruptly on a fatal error, which also kills its embedded server.
                 server::signal(&server, Signal::KILL);
                 let _ = server.wait().await;
                 break fail(&line);
             }
-            // One that cannot start ends by itself; the program goes on waiting for it.
+            // A server that cannot start exits by itself, but NimsForest keeps waiting for it.
             status = server.wait(), if serves => match status {
                 Ok(status) if status.code().is_some() => serves = false,
                 _ => break fail("the server inside was killed, which the real program cannot survive"),
@@ -121,9 +121,9 @@ async fn live(settings: &Settings, mut server: Child, mut signals: Signals, reco
     ended
 }
 
-/// What NimsForest does on top of its server; it returns only with the fault that ends it, its last line.
+/// Starts and runs the application on top of the server. Returns only on a fatal error, with the last log line.
 async fn work(settings: &Settings, server: u32, record: &Arc<Record>) -> String {
-    // One that lives and does not serve yet is slow, on a loaded machine; one that has ended has given up.
+    // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
     let begun = tokio::time::Instant::now();
     let port = loop {
         match tokio::time::timeout(settings.timeout, server::client_port(settings, server)).await {
@@ -164,7 +164,7 @@ async fn operational(record: &Record) -> String {
     std::future::pending().await
 }
 
-/// The faults on demand that end its start.
+/// Applies the injected faults that abort or block startup. Returns the last log line if one aborts it.
 async fn failing(settings: &Settings) -> Option<String> {
     match settings.fault? {
         Fault::NoRoute => {
@@ -191,14 +191,14 @@ async fn failing(settings: &Settings) -> Option<String> {
 fn flood() {
     let line = format!("{}\n", "🌲".repeat(50));
     for _ in 0..FLOOD_BYTES / line.len() {
-        // Not locked for the whole: other lines go between.
+        // Lock stdout per line, so that other output can interleave.
         if io::stdout().write_all(line.as_bytes()).is_err() {
             return;
         }
     }
 }
 
-/// Stops the server inside, in good order.
+/// Stops the embedded server gracefully.
 async fn end(mut server: Child) -> ExitCode {
     server::signal(&server, Signal::TERM);
     match server.wait().await {

@@ -1,22 +1,26 @@
-//! A stand-in for NimsForest: the same command, environment, ports, exit codes and log lines, as measured on the
-//! real program, around a real nats-server, with the same application above it.
+//! A fake NimsForest that runs an equivalent application on a real nats-server. Its command line, environment, ports,
+//! exit codes and log lines were measured on the real NimsForest.
 //!
-//! `forest run` (or no argument) reads node-info.json and, once, the registry; listens on a random client port, on
-//! `*:8222`, and on `*:6222` only if the registry lists a peer, without a password. Then, in this order, each failure
-//! but the last being its end with exit code 1:
+//! `forest run` (or no argument) reads `node-info.json`, and reads the registry once. It listens without a password on
+//! a random client port, on `*:8222`, and on `*:6222` if the registry lists a peer. It then runs these steps in order.
+//! A failure in one of the first three exits with code 1.
 //!
-//! 1. the streams RIVER, HUMUS and KV_SOIL: asked for, and on any error made with one copy. With no leader to be had
-//!    that ends after ten seconds;
-//! 2. HUMUS' durable `decomposer`: refused while another has it, so that a second NimsForest beside one never runs;
-//! 3. an `observer-<nanoseconds>` of RIVER for each tree, new each time and never deleted: so it starts once on one
-//!    store, until somebody deletes them;
-//! 4. what forest.yaml configures (`FOREST_CONFIG`, else in the working directory): more trees, webhooks, and its own
-//!    /health at `NIMSFOREST_API`, which without forest.yaml does not exist. A failure here is only a warning;
-//! 5. half a second later the line `NimsForest is fully operational!`.
+//! - It looks up the streams RIVER, HUMUS and KV_SOIL, and creates each with one replica if the lookup fails for any
+//!   reason. Without a meta leader, this fails after ten seconds.
+//! - It binds the durable consumer `decomposer` on HUMUS. This fails while another instance has it bound, so a second
+//!   NimsForest never runs beside the first.
+//! - It creates a consumer `observer-<nanoseconds>` on RIVER for each tree. These are new on every start and are never
+//!   deleted, so it cannot start again on the same store until they are removed.
+//! - It starts what `forest.yaml` configures (from `FOREST_CONFIG`, or else the working directory): more trees,
+//!   webhooks, and its own `/health` at `NIMSFOREST_API`, which does not exist without that file. A failure here is
+//!   only a warning.
+//! - Half a second later it prints `NimsForest is fully operational!`.
 //!
-//! TERM and INT end it with 0, HUP it ignores, USR2 is lame duck. Its nats-server dies with it, however it dies. It
-//! notes what it lives through ([`crate::nimsforest::Record`]). Beyond the real program's variables it knows those of its
-//! `settings` module, all beginning with `STAND_IN_`, the faults of `fault` among them.
+//! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
+//! always exits with it. It writes an event log, which [`crate::nimsforest::Record`] reads.
+//!
+//! Besides NimsForest's own variables, it reads the `STAND_IN_` variables of the `settings` module, including the ones
+//! that select a fault from the `fault` module.
 
 mod application;
 mod configured;
@@ -35,7 +39,7 @@ use std::process::ExitCode;
 
 use settings::Settings;
 
-/// Runs it with `args`, the program's name left out.
+/// Runs the fake with `args`, which exclude the binary's name.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     let texts: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
@@ -48,7 +52,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
         Ok(settings) => settings,
         Err(err) => return fail(&err),
     };
-    // One thread: the nats-server is tied to the life of the thread that spawns it.
+    // Use a single thread, because the nats-server is killed when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime {
         Ok(runtime) => runtime.block_on(life::run(&settings)),
@@ -56,29 +60,28 @@ pub fn main(args: &[OsString]) -> ExitCode {
     }
 }
 
-/// Prints a line as Go's fmt does.
+/// Prints a line to stdout, like Go's `fmt` package.
 fn say(line: &str) {
-    // A reader that has gone is noticed by the next signal, not here.
+    // Ignore write errors. If the reader is gone, the process runs on until the next signal.
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-/// Prints a line as Go's log does.
+/// Prints a timestamped line to stderr, like Go's `log` package.
 fn log(line: &str) {
     let stamp = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
     let _ = writeln!(io::stderr(), "{stamp} {line}");
 }
 
-/// Logs a last line, and is exit code 1.
+/// Logs a final line and returns exit code 1.
 fn fail(line: &str) -> ExitCode {
     log(line);
     ExitCode::FAILURE
 }
 
-/// Where a test finds the built stand-in, given any binary of the same build, such as
-/// `std::env::current_exe()`.
+/// Returns the path of the fake's binary, from the same build as the current executable.
 ///
 /// # Panics
-/// It is not built.
+/// Panics if the binary has not been built.
 #[must_use]
 pub fn binary() -> PathBuf {
     let here = std::env::current_exe().expect("the test's own path");

@@ -1,5 +1,5 @@
-//! What the stand-in lives through, as lines of JSON that every node of a forest may append to one file: when a life
-//! began and ended, and which messages the application got. [`crate::nimsforest::Record`] reads them.
+//! Writes the fake's event log: JSON lines that record when each run started and stopped, and which messages the
+//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::Record`] reads it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::process;
 
-/// The open record of one life.
+/// The event log writer of one run.
 #[derive(Debug)]
 pub(super) struct Record {
     file: File,
@@ -17,15 +17,15 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Notes that a life has begun, and beside which others: those that are not over, wherever they run.
+    /// Logs the start of a run, and an overlap event for every other run that is still running on any node.
     pub(super) fn begin(path: &Path, node: &str) -> std::io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         let record = Self { file, node: node.to_owned() };
         let own = std::process::id();
         record.note("begun", json!({ "start": process::start(own) }));
-        // Each has its line in the file before it looks: of two that begin at one moment at least one sees the other.
+        // Each run writes its line before it reads, so of two runs that start together at least one sees the other.
         let text = fs::read_to_string(path).unwrap_or_default();
-        // Most lines are messages, thousands of them.
+        // Filter before parsing, because most lines are message events and there are thousands of them.
         let lives = text.lines().filter(|line| line.contains(r#""begun""#));
         for life in lives.filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
             let pid = life["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
@@ -36,14 +36,14 @@ impl Record {
         Ok(record)
     }
 
-    /// Appends a line: `more` is an object.
+    /// Appends an event of the kind `what`, with the fields of the JSON object `more`.
     pub(super) fn note(&self, what: &str, more: Value) {
         let time = jiff::Timestamp::now().as_millisecond();
         let mut line = json!({ "time": time, "node": self.node, "pid": std::process::id(), "what": what });
         if let (Value::Object(line), Value::Object(more)) = (&mut line, more) {
             line.extend(more);
         }
-        // Whole lines at once: others append to the same file. A full disk is noticed by the test.
+        // Write the line in one call, because other processes append to the same file. The test notices a full disk.
         let _ = (&self.file).write_all(format!("{line}\n").as_bytes());
     }
 }

@@ -1,17 +1,18 @@
-//! How NimsForest reads node-info.json and the registry, its leniency included. Pure.
+//! Pure functions that parse `node-info.json` and the registry as leniently as NimsForest does.
 
 use std::net::IpAddr;
 
 use serde_json::Value;
 
-/// Who this node is.
+/// This node's forest id and node id.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NodeInfo {
     pub(super) forest: String,
     pub(super) node: String,
 }
 
-/// Node-info from the text of its file, `None` where there is none; `Err` is the real program's last line.
+/// Parses `node-info.json`. `text` is `None` if the file is missing. An error is the last log line of the real
+/// NimsForest.
 pub(super) fn node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, String> {
     let fatal = |what: &str| format!("[NATSClusterConfig] FATAL: {what} {path}");
     let value: Value = text
@@ -24,8 +25,8 @@ pub(super) fn node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, Stri
     Ok(NodeInfo { forest: id("forest_id")?, node: id("node_id")? })
 }
 
-/// The peers' addresses, as the registry spells them: every entry of the forest in which none of the addresses is
-/// `own`, letter by letter. Whatever is not a registry has no peers.
+/// Returns the peers' addresses exactly as the registry spells them. A peer is any entry of the forest that has no
+/// address textually equal to `own`. An invalid registry has no peers.
 pub(super) fn peers(text: &str, forest: &str, own: IpAddr) -> Vec<String> {
     let own = own.to_string();
     let value: Value = serde_json::from_str(text).unwrap_or_default();
@@ -60,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_entry_is_known_by_its_spelling_alone() {
+    fn own_registry_entry_is_recognized_only_by_exact_address_text() {
         let own = "fd00::2".parse().unwrap();
         let text = r#"{"nodes":{"grove":[{"ip":"fd00::2"},{"ip":"FD00::2"},{"ip":"10.0.0.7","ipv6":"fd00::3"},{}]}}"#;
         assert_eq!(peers(text, "grove", own), ["FD00::2", "fd00::3", ""]);

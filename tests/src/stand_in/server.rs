@@ -1,4 +1,4 @@
-//! The nats-server inside the stand-in.
+//! Runs the nats-server child that emulates NimsForest's embedded server.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -14,10 +14,10 @@ use super::registry::NodeInfo;
 use super::settings::Settings;
 use super::{fail, say};
 
-/// The argument by which the stand-in starts itself to become the nats-server.
+/// The argument with which the fake re-executes itself to launch the nats-server.
 pub(super) const INNER: &str = "--inner";
 
-/// Becomes nats-server, to be killed with `parent`, the process that started this one.
+/// Replaces this process with nats-server, which is killed when the parent process `parent` exits.
 pub(super) fn become_server(parent: &str, program: &str, config: &str) -> ExitCode {
     if let Err(err) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
         return fail(&format!("cannot tie nats-server to the stand-in: {err}"));
@@ -30,7 +30,7 @@ pub(super) fn become_server(parent: &str, program: &str, config: &str) -> ExitCo
     fail(&format!("❌ Failed to start embedded NATS server: {program}: {err}"))
 }
 
-/// Starts it. `routes` are the peers that the registry lists; with none it is standalone.
+/// Starts the server with routes to the peers in `routes`. Without any, it runs standalone.
 pub(super) fn spawn(
     settings: &Settings,
     info: &NodeInfo,
@@ -51,7 +51,7 @@ pub(super) fn spawn(
 }
 
 fn config_text(settings: &Settings, info: &NodeInfo, own: IpAddr, routes: &[IpAddr]) -> String {
-    // Debug quotes as nats-server reads it, for the plain names and paths of tests.
+    // `Debug` quoting is valid nats-server syntax for the simple names and paths that tests use.
     let listen = settings.address.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
     let client = settings.address.map_or("0.0.0.0".to_owned(), |ip| ip.to_string());
     let client = if client.contains(':') { format!("[{client}]") } else { client };
@@ -76,8 +76,8 @@ fn config_text(settings: &Settings, info: &NodeInfo, own: IpAddr, routes: &[IpAd
     text
 }
 
-/// Waits until it takes clients; its port for them, which it writes down. Its /varz tells 0 for ever where it was
-/// asked before there was one.
+/// Waits until the server accepts clients, and returns the client port from its ports file. `/varz` is not used,
+/// because it reports port 0 permanently if it is queried before the port is bound.
 pub(super) async fn client_port(settings: &Settings, server: u32) -> u16 {
     let ending = format!("_{server}.ports");
     loop {
@@ -86,7 +86,7 @@ pub(super) async fn client_port(settings: &Settings, server: u32) -> u16 {
         if let Some(path) = file
             && let Some(port) = std::fs::read(&path).ok().and_then(|text| port_in(&text))
         {
-            // It would outlive a kill.
+            // Remove the file now, because a killed server would leave it behind.
             let _ = std::fs::remove_file(path);
             return port;
         }
@@ -94,13 +94,13 @@ pub(super) async fn client_port(settings: &Settings, server: u32) -> u16 {
     }
 }
 
-/// The port of the first address for clients.
+/// Returns the port of the first client URL in a ports file.
 fn port_in(text: &[u8]) -> Option<u16> {
     let ports: Value = serde_json::from_slice(text).ok()?;
     ports["nats"][0].as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// Sends `signal` to it.
+/// Sends `signal` to the server.
 pub(super) fn signal(server: &Child, signal: Signal) {
     let pid = server.id().and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
     if let Some(pid) = pid

@@ -1,4 +1,5 @@
-//! What the stand-in is told by its environment: NimsForest's own variables, with its defaults, and ours.
+//! The fake's configuration from the environment: NimsForest's own variables with their defaults, and test-only
+//! variables.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,31 +14,32 @@ pub(super) struct Settings {
     pub(super) node_info: PathBuf,
     /// `NATS_CLUSTER_REGISTRY`.
     pub(super) registry: PathBuf,
-    /// `JETSTREAM_DIR`; data goes into `jetstream` in it.
+    /// `JETSTREAM_DIR`. The data is stored in its `jetstream` subdirectory.
     pub(super) jetstream_dir: PathBuf,
     /// `FOREST_CONFIG`.
     pub(super) config: Option<PathBuf>,
-    /// `NIMSFOREST_API`: where its own /health is, once its configured part runs.
+    /// `NIMSFOREST_API`: the address of NimsForest's own `/health`, served once the configured components are running.
     pub(super) api: String,
     /// `NIMSFOREST_WEBHOOK_ADDR`.
     pub(super) webhooks: String,
-    /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is there.
+    /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is set.
     pub(super) has_key: bool,
-    /// `STAND_IN_NATS_SERVER`: the nats-server to run; by default the one in PATH.
+    /// `STAND_IN_NATS_SERVER`: the nats-server binary to run. Defaults to the one in `PATH`.
     pub(super) nats_server: PathBuf,
-    /// `STAND_IN_MONITOR`: port, by default 8222.
+    /// `STAND_IN_MONITOR`: the monitoring port. Defaults to 8222.
     pub(super) monitor_port: u16,
-    /// `STAND_IN_CLUSTER`: port, its own and the peers', by default 6222.
+    /// `STAND_IN_CLUSTER`: the cluster port of this node and its peers. Defaults to 6222.
     pub(super) cluster_port: u16,
-    /// `STAND_IN_ADDRESS`: its own address, and the only one it listens on; by default, as the real program, it
-    /// takes the machine's first IPv6 address and listens on all.
+    /// `STAND_IN_ADDRESS`: the node's address, and the only one that it listens on. By default, like the real
+    /// NimsForest, it uses the machine's first IPv6 address and listens on all addresses.
     pub(super) address: Option<IpAddr>,
-    /// `STAND_IN_TIMEOUT`: milliseconds until it gives JetStream up, by default 10000. The real program asks twice,
-    /// for five seconds each; with more time this one goes on asking, for a loaded machine.
+    /// `STAND_IN_TIMEOUT`: the JetStream timeout in milliseconds. Defaults to 10000, because the real NimsForest makes
+    /// two requests of five seconds each. With a higher value the fake keeps retrying, which helps on a loaded machine.
     pub(super) timeout: Duration,
-    /// `STAND_IN_RECORD`: where it notes what it lives through; by default `stand-in.jsonl` in `JETSTREAM_DIR`.
+    /// `STAND_IN_RECORD`: the path of the event log. Defaults to `stand-in.jsonl` in `JETSTREAM_DIR`.
     pub(super) record: PathBuf,
-    /// `STAND_IN_FAULT`, or the first line of the file that `STAND_IN_FAULTS` names, which is taken out of it.
+    /// The fault to inject: the first line of the file named by `STAND_IN_FAULTS`, which is consumed, or else
+    /// `STAND_IN_FAULT`.
     pub(super) fault: Option<Fault>,
 }
 
@@ -89,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_real_programs_defaults() {
+    fn defaults_match_the_real_nimsforest() {
         let settings = Settings::from_env(|_| None).unwrap();
         assert_eq!(settings.node_info, PathBuf::from("/etc/nimsforest/node-info.json"));
         assert_eq!(settings.registry, PathBuf::from("/mnt/forest/registry.json"));

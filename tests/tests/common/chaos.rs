@@ -21,19 +21,19 @@ pub(crate) fn rounds(what: &str, (short, long): (u64, u64), mut round: impl FnMu
     }
 }
 
-/// What is killed with -9, all of it at once.
+/// The processes to kill with SIGKILL, all at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Victim {
     Agent,
     Engine,
     Witness,
-    /// Everything of one node.
+    /// All processes of one node.
     Host,
-    /// Everything of every node.
+    /// All processes of all nodes.
     All,
 }
 
-/// Kills; agents are started again, as systemd does. Says of which node.
+/// Kills `victim` and restarts any killed agent, as systemd would. Returns a description of the affected nodes.
 pub(crate) fn kill(forest: &mut Forest, victim: Victim, random: &mut StdRng) -> String {
     let count = forest.nodes.len();
     let one = random.random_range(0..count);

@@ -6,7 +6,7 @@ use std::fs;
 use forest_tests::cloud::{Behind, Canned, Cloud, Laptop};
 use serde_json::Value;
 
-/// A cloud whose nodes say that all is well, and a laptop.
+/// Returns a simulated cloud whose fake agents report healthy, and a CLI host for it.
 pub(crate) fn well() -> (Cloud, Laptop) {
     behind(Behind::Canned(Canned::well()))
 }
@@ -17,7 +17,7 @@ pub(crate) fn behind(behind: Behind) -> (Cloud, Laptop) {
     (cloud, laptop)
 }
 
-/// The project is empty.
+/// Asserts that the cloud project contains no resources.
 #[track_caller]
 pub(crate) fn nothing_costs(cloud: &Cloud) {
     let world = cloud.api.world();
@@ -26,7 +26,7 @@ pub(crate) fn nothing_costs(cloud: &Cloud) {
     assert_eq!(left, [const { BTreeSet::new() }; 5]);
 }
 
-/// Nothing of any forest is left: no server, firewall, group, key, record, entry, secret or program.
+/// Asserts that no forest left a server, firewall, placement group, key, record, registry entry, secret or binary.
 #[track_caller]
 pub(crate) fn nothing_is_left(cloud: &Cloud) {
     nothing_costs(cloud);
@@ -39,13 +39,13 @@ pub(crate) fn nothing_is_left(cloud: &Cloud) {
         .unwrap()
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
         .collect();
-    // What stays of a registry without forests, and Apache's own.
+    // These files belong to an empty registry or to Apache.
     let stay = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
     files.retain(|name| !stay.contains(&name.as_str()));
     assert_eq!(files, [""; 0]);
 }
 
-/// So many nodes have exactly what they need, and no more is there.
+/// Asserts that exactly the resources for a forest of `nodes` nodes exist, without duplicates.
 #[track_caller]
 pub(crate) fn all_is_there_once(cloud: &Cloud, nodes: usize) {
     let world = cloud.api.world();
@@ -60,7 +60,7 @@ pub(crate) fn all_is_there_once(cloud: &Cloud, nodes: usize) {
         world.all("servers").iter().map(|server| server["labels"]["account"].to_string()).collect();
     let accounts: BTreeSet<_> =
         world.all("subaccounts").iter().map(|account| format!("\"{}\"", account["id"])).collect();
-    // A command that was killed may leave one that nobody uses, until the node goes.
+    // A killed command may leave an unused subaccount, which stays until the node is removed.
     assert!(
         told.len() == nodes && told.is_subset(&accounts),
         "each node has its own: {told:?}, {accounts:?}"
@@ -82,7 +82,7 @@ pub(crate) fn all_is_there_once(cloud: &Cloud, nodes: usize) {
     assert_eq!(programs.len(), 2, "agent and engine: {programs:?}");
 }
 
-/// The names of the nodes of a report.
+/// Returns the node ids in a report.
 pub(crate) fn names(report: &Value) -> Vec<&str> {
     report["nodes"].as_array().unwrap().iter().map(|node| node["node_id"].as_str().unwrap()).collect()
 }

@@ -24,7 +24,7 @@ pub(crate) fn until_went_on(node: &Node) {
     );
 }
 
-/// A forest: its share, and its nodes so far.
+/// A test forest: its share and the nodes started so far.
 pub(crate) struct Forest {
     pub(crate) share: TempDir,
     pub(crate) server: PathBuf,
@@ -32,12 +32,12 @@ pub(crate) struct Forest {
 }
 
 impl Forest {
-    /// One without nodes, whose servers are `server`.
+    /// Creates a forest without nodes. Its nodes will run the nats-server binary `server`.
     pub(crate) fn new(server: &Path) -> Self {
         Self { share: tempfile::tempdir().unwrap(), server: server.to_owned(), nodes: Vec::new() }
     }
 
-    /// One that has grown to `count` nodes and is well.
+    /// Creates a forest of `count` nodes and waits until it is healthy.
     pub(crate) fn grown(server: &Path, count: usize) -> Self {
         let mut forest = Self::new(server);
         for _ in 0..count {
@@ -56,14 +56,14 @@ impl Forest {
         self.plant_as(&format!("grove-node-{}", self.nodes.len() + 1))
     }
 
-    /// Starts one more node, of this id.
+    /// Starts one more node with the given id.
     pub(crate) fn plant_as(&mut self, id: &str) -> &Node {
         let started = node(id, &self.server).registry(self.registry()).start();
         self.nodes.push(started);
         self.nodes.last().unwrap()
     }
 
-    /// What is recorded of the founding.
+    /// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
     pub(crate) fn record(&self) -> Value {
         let path = self.share.path().join("share/secrets/grove.json");
         fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
@@ -78,8 +78,7 @@ impl Forest {
         self.nodes.iter().map(Node::client_address).collect()
     }
 
-    /// Waits until every node passes, all in one meta group, with a witness exactly where there are fewer than
-    /// three.
+    /// Waits until all nodes are healthy and in one meta group, with a witness only if there are fewer than three.
     #[track_caller]
     pub(crate) fn until_well(&self) {
         let count = self.nodes.len();
@@ -120,7 +119,7 @@ impl Forest {
         });
     }
 
-    /// A server of this name that belongs to no agent and has the forest's credentials.
+    /// Starts a nats-server called `name` that has the forest's credentials but is not managed by an agent.
     pub(crate) fn start_server(&self, name: &str) -> Child {
         let (record, dir, ip) = (self.record(), self.share.path().join(name), self.nodes[0].ip);
         let login = |key: &str| {
@@ -144,13 +143,13 @@ impl Forest {
         Command::new(&self.server).arg("-c").arg(file).stdout(quiet()).stderr(quiet()).spawn().unwrap()
     }
 
-    /// The meta leader, as the first node's server tells.
+    /// Returns the meta leader, as reported by the first node's server.
     pub(crate) fn leader(&self) -> String {
         let told = http::get((self.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
         told["meta_cluster"]["leader"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// Waits until the engines of these nodes are others than these.
+    /// Waits until each `(node index, pid)` in `before` has an engine with a different pid.
     #[track_caller]
     pub(crate) fn until_restarted(&self, before: &[(usize, u32)]) {
         for (at, pid) in before {
@@ -165,7 +164,7 @@ impl Forest {
         self.nodes.iter().map(Node::engine_pid).collect()
     }
 
-    /// Ends all agents as systemd would; nothing of them is left.
+    /// Stops all agents as systemd would, and asserts that no process is left.
     #[track_caller]
     pub(crate) fn stop(&mut self) {
         for node in &mut self.nodes {

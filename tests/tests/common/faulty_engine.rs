@@ -7,19 +7,19 @@ use forest_tests::nats;
 use forest_tests::node::{Node, node};
 use forest_tests::programs;
 
-/// Puts a script in the engine's place: it is asked for its config like nats-server, and then does `body`.
+/// Writes a fake engine to `path`: a script that accepts any config check and otherwise runs `body`.
 pub(crate) fn script(path: &Path, body: &str) {
-    // `-t` is the agent's question whether the config is good.
+    // The agent passes `-t` to validate the config.
     let text = format!("#!/bin/sh\nfor arg in \"$@\"; do [ \"$arg\" = -t ] && exit 0; done\n{body}\n");
     programs::script(path, &text);
 }
 
-/// Puts the real server in the engine's place.
+/// Copies the real nats-server to `path`.
 pub(crate) fn real(path: &Path) {
     programs::copy(&nats::server(), path);
 }
 
-/// A node whose engine is a file of its own below its directory; `with` prepares the file.
+/// Starts a node with a private engine binary, which `with` prepares. Returns the node and the binary's path.
 pub(crate) fn grove(with: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("engine");
@@ -27,7 +27,7 @@ pub(crate) fn grove(with: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
     (node("grove-node-1", &engine).start(), engine)
 }
 
-/// The cause is gone: the same agent brings the node to health.
+/// Asserts that the node becomes healthy without an agent restart once the fault is removed, then stops it.
 pub(crate) fn heals(mut node: Node, engine: &Path, agent: u32) {
     node.until_pass();
     assert_eq!(node.agent_pid(), agent);

@@ -13,7 +13,7 @@ use forest_tests::{http, logs, nats};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// A laptop with a state directory of its own; dropped, nothing of it runs any more.
+/// A CLI host with a private state directory. Dropping it kills all processes of its forests.
 pub(crate) struct Laptop {
     pub(crate) state: tempfile::TempDir,
     pub(crate) engine: PathBuf,
@@ -30,7 +30,7 @@ impl Laptop {
         if args[0] == "plant" {
             command.arg("--engine-binary").arg(&self.engine);
         }
-        // Only what hangs reaches it: the usual minute is too short for a busy machine.
+        // The default timeout of one minute is too short under load. Only a hang reaches this one.
         let waits = ["plant", "grow", "rotate-secrets", "upgrade"].contains(&args[0]);
         if waits && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
@@ -38,7 +38,7 @@ impl Laptop {
         command
     }
 
-    /// As a person types it.
+    /// Builds a command with exactly `args`, as an operator would type it.
     pub(crate) fn plain(&self, args: &[&str]) -> Command {
         let mut command = Command::new(built("morpheus"));
         command.args(args).env("XDG_STATE_HOME", self.state.path());
@@ -46,7 +46,7 @@ impl Laptop {
         command
     }
 
-    /// A server that tells its version, and does nothing else.
+    /// Writes a fake server that prints its version and otherwise fails. Returns its path.
     pub(crate) fn broken_engine(&self) -> String {
         let (path, engine) = (self.state.path().join("broken-server"), self.engine.display());
         let text = format!("#!/bin/sh\ncase \"$1\" in -v | --version) exec {engine} -v ;; esac\nexit 1\n");
@@ -54,7 +54,7 @@ impl Laptop {
         path.display().to_string()
     }
 
-    /// Where a configuration may be put for `--config`.
+    /// Returns a path for a config file to pass with `--config`.
     pub(crate) fn config(&self) -> String {
         self.state.path().join("config.yaml").display().to_string()
     }
@@ -75,18 +75,18 @@ impl Laptop {
         Started::new(&mut self.command(args))
     }
 
-    /// Starts a command, kills it with -9 at a random moment, and runs it again to its end.
+    /// Starts a command, kills it with SIGKILL at a random time, and reruns it to completion.
     pub(crate) fn interrupted(&self, args: &[&str], longest: Duration) -> Value {
         let mut child = self.start(args);
         random_moment(longest);
-        // One that was through by then would be refused now, or do as much once more.
+        // If the command had already finished, a rerun would be refused or would repeat the change.
         if child.kill().success() {
             return serde_json::from_slice(&child.ended().stdout).unwrap();
         }
         self.done(args)
     }
 
-    /// The members as `status` names them, each of whose servers must have the whole cluster.
+    /// Returns the node ids from `status`, after waiting until every server's meta group has one peer per node.
     pub(crate) fn members(&self, forest: &str) -> Vec<String> {
         // A node that just joined may still be catching up.
         let status = until("the forest is well", || {
@@ -105,7 +105,7 @@ impl Laptop {
         nodes.iter().map(|node| node["node_id"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Waits until all of `count` nodes are well.
+    /// Waits until the forest is healthy and has `count` nodes.
     #[track_caller]
     pub(crate) fn well(&self, forest: &str, count: usize) {
         let is_well = |(code, status): &(Option<i32>, Value)| {
@@ -119,7 +119,7 @@ impl Laptop {
     }
 
     pub(crate) fn engines(&self) -> Vec<Value> {
-        // A witness that has just been restarted catches up meanwhile.
+        // The exit code is ignored because a restarted witness may still be catching up.
         let (_, status) = self.run(&["status", "grove"]);
         let nodes = status["nodes"].as_array().unwrap();
         nodes.iter().map(|node| node["health"]["engine"]["pid"].clone()).collect()
@@ -145,8 +145,9 @@ impl Laptop {
         nodes.iter().map(version).collect()
     }
 
-    /// Gives the forest a server that cannot run: `node` does not come back by it. Where not all were well in the few seconds
-    /// that this may take, nothing was begun, or it was at another node: it is tried again.
+    /// Upgrades to a server that cannot start, and returns the result once `node` is reported as not having come back.
+    ///
+    /// The upgrade is retried because its short timeout can also expire before it begins, or at another node.
     #[track_caller]
     pub(crate) fn upgrades_in_vain(&self, node: &str, seconds: &str) -> Value {
         let engine = self.broken_engine();
@@ -170,7 +171,7 @@ impl Drop for Laptop {
     }
 }
 
-/// Prints what the agents below `dir` have logged.
+/// Prints the logs of all agents under `dir`.
 fn explain(dir: &std::path::Path) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -187,13 +188,13 @@ pub(crate) fn names(forest: &str, range: std::ops::RangeInclusive<usize>) -> Vec
     range.map(|n| format!("{forest}-node-{n}")).collect()
 }
 
-/// Kills what runs of the nodes whose path has `part` in it.
+/// Kills all processes whose command line contains `part`.
 #[track_caller]
 pub(crate) fn kill(laptop: &Laptop, part: &str) {
     let all = || laptop.processes().into_iter().filter(|(_, line)| line.contains(part)).collect::<Vec<_>>();
     until("they are dead", || {
         let left = all();
-        // Again: an agent may just have started something.
+        // Kill on every iteration, because an agent may just have started a child.
         left.iter().for_each(|(pid, _)| signal(*pid, Signal::KILL));
         left.is_empty().then_some(())
     });

@@ -9,7 +9,7 @@ use forest_tests::bounded::Started;
 use forest_tests::node::agent_binary;
 use serde_json::Value;
 
-/// A directory with a registry and a config for each of many nodes.
+/// A temporary directory with one registry and a config file for each node.
 pub(crate) struct Registrars {
     pub(crate) dir: tempfile::TempDir,
 }
@@ -56,7 +56,8 @@ impl Registrars {
     }
 }
 
-/// Reads the file all the while: it must be there and parse every time, once it has been there.
+/// Reads the file in a loop until `stop` is set, and returns the number of reads. Once the file has appeared, it must
+/// exist and parse on every read.
 fn poll(path: &Path, stop: &AtomicBool) -> usize {
     let mut reads = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -75,7 +76,7 @@ pub(crate) fn with_reader<T>(path: &Path, work: impl FnOnce() -> T) -> (T, usize
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| poll(path, &stop));
-        // Told to stop also when the work panics: the scope would else wait for ever.
+        // Stop the reader even if `work` panics. Otherwise the scope would never end.
         let stopper = StopOnDrop(&stop);
         let result = work();
         drop(stopper);

@@ -1,4 +1,4 @@
-//! JSON outputs against the schemas in docs/schemas.
+//! Validates JSON output against the schemas in `docs/schemas`.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 /// Checks `value` against docs/schemas/NAME.json.
 ///
 /// # Panics
-/// If it does not fit, with every place where; or if there is no such schema.
+/// Panics if the schema does not exist, or if `value` violates it. The message lists every violation.
 #[track_caller]
 pub(crate) fn check(name: &str, value: &Value) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));

@@ -16,7 +16,7 @@ pub(crate) fn names(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Machines with a directory in common, which is configured.
+/// Creates `count` machines with a shared directory, and configures morpheus to keep the registry there.
 pub(crate) fn with_a_share(count: usize) -> Machines {
     let machines = Machines::new(count);
     let share = machines.path("share");
@@ -35,7 +35,7 @@ pub(crate) fn run(machines: &Machines, line: &str) -> Said {
     said(&mut words(machines, line))
 }
 
-/// With the agent of this build, and the older of the servers.
+/// Builds a plant command that uses this build's agent and the oldest supported nats-server.
 pub(crate) fn planting(machines: &Machines, line: &str) -> Command {
     let mut command = words(machines, line);
     command.arg("--agent-binary").arg(agent()).arg("--engine-binary").arg(nats::oldest_supported());
@@ -46,13 +46,13 @@ pub(crate) fn plant(machines: &Machines, line: &str) -> Said {
     said(&mut planting(machines, line))
 }
 
-/// The registry; nothing, before there is one.
+/// Returns the registry as JSON, or null if it does not exist yet.
 pub(crate) fn registry(machines: &Machines) -> Value {
     let text = fs::read(machines.path("share/registry.json")).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-/// Nothing of a node is on this machine but its data, and nothing of it runs.
+/// Asserts that machine `n` has no node processes, and no node files other than data.
 #[track_caller]
 pub(crate) fn is_given_back(machines: &Machines, n: usize) {
     let left = ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| names(&machines.disk(n, dir)));
@@ -61,7 +61,7 @@ pub(crate) fn is_given_back(machines: &Machines, n: usize) {
     assert_eq!(machines.run(n, "pgrep -l 'nats|forest'").out, "");
 }
 
-/// What comes by itself on a busy machine, or is refused for a moment, is waited for.
+/// Reruns a command until it succeeds, because it may fail temporarily under load.
 #[track_caller]
 pub(crate) fn comes_to(machines: &Machines, line: &str) -> Said {
     until_value(line, || run(machines, line), |said| said.code == Some(0))

@@ -22,7 +22,7 @@ use tokio::io::AsyncReadExt;
 use crate::common::cluster::Forest;
 use crate::common::schema::check as check_schema;
 
-/// A server as somebody ran it before there was a forest, on the node's store and at its address.
+/// A standalone nats-server that predates the forest. It uses the node's store and address.
 pub(crate) struct Standalone {
     pub(crate) running: Running,
 }
@@ -47,7 +47,7 @@ impl Standalone {
     }
 }
 
-/// How much is in an old store.
+/// The amount of data in a standalone store: the number of orders, and the bytes per order and per object.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
     pub(crate) orders: usize,
@@ -55,7 +55,7 @@ pub(crate) struct Size {
     pub(crate) object: usize,
 }
 
-/// A hundred megabytes.
+/// About 100 MB.
 pub(crate) const WHOLE: Size = Size { orders: 600, order: 100_000, object: 40_000_000 };
 pub(crate) const SMALL: Size = Size { orders: 400, order: 10_000, object: 1_000_000 };
 
@@ -89,7 +89,7 @@ pub(crate) async fn fill(js: Context, size: Size) {
             messages.next().await.unwrap().unwrap().double_ack().await.unwrap();
         }
     }
-    // As a client makes a bucket; async-nats asks an old server first for what that does not say.
+    // Create the KV bucket as a plain stream, because async-nats first queries a field that old servers do not report.
     let bucket = stream::Config {
         subjects: vec!["$KV.conf.>".to_owned()],
         max_messages_per_subject: 3,
@@ -115,7 +115,7 @@ pub(crate) fn object(size: Size) -> Vec<u8> {
     bytes
 }
 
-/// All that is in the streams, and where their consumers stand.
+/// Returns a summary of each stream's state and consumer positions, keyed by stream name.
 pub(crate) async fn contents(js: Context) -> BTreeMap<String, Vec<String>> {
     let mut all = BTreeMap::new();
     let mut names = js.stream_names();
@@ -123,7 +123,7 @@ pub(crate) async fn contents(js: Context) -> BTreeMap<String, Vec<String>> {
         let name = name.unwrap();
         let stream = js.get_stream(&name).await.unwrap();
         let state = &stream.cached_info().state;
-        // Of an empty stream servers call the first 0 or 1.
+        // Servers report either 0 or 1 as the first sequence of an empty stream.
         let first = if state.messages > 0 { state.first_sequence } else { 0 };
         let mut told = vec![format!(
             "{} messages, {} bytes, {first}..{}, of {} subjects",
@@ -155,14 +155,14 @@ pub(crate) async fn usable(js: Context, size: Size) {
     let mut found = Vec::new();
     objects.get("image").await.unwrap().read_to_end(&mut found).await.unwrap();
     assert!(found == object(size), "{} bytes", found.len());
-    // The consumers go on where they were.
+    // Consumers resume at their previous position.
     let jobs = js.get_stream("jobs").await.unwrap();
     let worker: consumer::PullConsumer = jobs.get_consumer("worker").await.unwrap();
     let mut next = worker.fetch().max_messages(1).messages().await.unwrap();
     assert_eq!(next.next().await.unwrap().unwrap().payload, "100");
 }
 
-/// A node that is about to begin on the store of a standalone server, the first of its forest.
+/// Prepares the forest's first node on the store of a standalone server. Also returns the contents.
 pub(crate) fn old_node(forest: &Forest, size: Size) -> (Node, BTreeMap<String, Vec<String>>) {
     node_with_store_of(&forest.server, forest, size)
 }

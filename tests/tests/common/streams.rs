@@ -21,7 +21,7 @@ pub(crate) fn config(name: &str, replicas: usize) -> stream::Config {
     }
 }
 
-/// Gives streams more replicas, and waits until all of them are current.
+/// Scales streams up to `replicas` and waits until all replicas are current.
 pub(crate) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
     for name in names {
         until(&format!("{name} has {replicas} current replicas"), || {
@@ -39,7 +39,7 @@ pub(crate) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
     }
 }
 
-/// Takes exactly these numbers from the work queue, in their order.
+/// Consumes and acknowledges exactly `numbers` from the work queue, in order.
 pub(crate) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::RangeInclusive<u64>) {
     let count = numbers.clone().count();
     let batch = worker.fetch().max_messages(count).expires(Duration::from_secs(10));
@@ -73,7 +73,7 @@ pub(crate) fn messages(client: &Client) -> u64 {
     client.run(|js| async move { existing(&js, "orders").await.cached_info().state.messages })
 }
 
-/// A stream with one message.
+/// Creates a stream that holds one message.
 pub(crate) fn furnish(node: &Node, stream: &'static str) {
     let client = Client::connect(&[node.client_address()]);
     let config = stream::Config {
@@ -81,14 +81,14 @@ pub(crate) fn furnish(node: &Node, stream: &'static str) {
         subjects: vec![stream.to_owned()],
         ..stream::Config::default()
     };
-    // Refused now and then in the first moment of a server on a busy machine.
+    // Under load, a server that has just started sometimes rejects the request.
     until("the stream is made", || {
         client.run(async |jetstream| jetstream.create_stream(config.clone()).await.ok().map(drop))
     });
     client.run(async |jetstream| put(&jetstream, stream, "1").await);
 }
 
-/// How many messages it has.
+/// Returns the number of messages in `stream`.
 pub(crate) fn message_count(node: &Node, stream: &'static str) -> u64 {
     Client::connect(&[node.client_address()])
         .run(async |jetstream| jetstream.get_stream(stream).await.unwrap().cached_info().state.messages)

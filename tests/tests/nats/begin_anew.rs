@@ -1,4 +1,4 @@
-//! What /health tells a person to do by hand, done to the letter.
+//! Follows the manual reset instructions from `/health` exactly and checks that they work.
 
 use std::fs;
 
@@ -7,13 +7,13 @@ use forest_tests::nats;
 use forest_tests::node::node;
 use serde_json::Value;
 
-/// What a person is told to remove whose forest has lost its only store.
+/// Files on the share that the operator must remove after a forest has lost its only store.
 const SHARED: [&str; 2] = ["secrets/FOREST.json", "secrets/.FOREST.last-good.json"];
 const KEPT: [&str; 5] = ["registry.json", "secrets.json", "cluster.json", "store.json", "witness/"];
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_forest_whose_store_is_lost_is_planted_anew_by_the_words_of_founder_lost() {
+fn founder_lost_remedy_resets_a_forest_that_lost_its_store() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));

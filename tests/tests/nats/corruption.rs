@@ -1,4 +1,4 @@
-//! A registry that somebody broke, noticed by four agents at once.
+//! Recovery from a corrupt registry that four agents detect at the same time.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn ids(registry: &Path) -> Option<Vec<String>> {
     Some(ids)
 }
 
-/// Four agents on one registry; it is broken by `damage`, and must come back whole.
+/// Starts four agents, corrupts their registry with `damage`, and asserts that it is quarantined once and restored.
 fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
@@ -42,13 +42,13 @@ fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
         if !quarantined(share.path()).is_empty() {
             return Some(());
         }
-        // Also where an update that was under way has put a whole one in its place.
+        // Corrupt the file again if an update in progress has replaced it with a valid one.
         if is_whole {
             fs::write(&registry, &bad).unwrap();
         }
         None
     });
-    // The events keep what was said.
+    // The health check may already have recovered, so search the event log.
     until("somebody says so", || {
         let said = |node: &Node| {
             let events = node.get("/events").map_or(String::new(), |answer| answer.body);
@@ -75,31 +75,31 @@ fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn truncated_to_half() {
+fn truncated_registry_is_quarantined_and_restored() {
     broken_by(|good| good[..good.len() / 2].to_vec());
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn emptied() {
+fn empty_registry_file_is_quarantined_and_restored() {
     broken_by(|_| Vec::new());
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn made_a_list() {
+fn registry_replaced_by_a_json_array_is_quarantined_and_restored() {
     broken_by(|_| b"[1, 2, 3]".to_vec());
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn made_binary() {
+fn registry_replaced_by_binary_data_is_quarantined_and_restored() {
     broken_by(|_| (0..=255).cycle().take(5000).collect());
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn without_a_good_copy_it_is_refused_and_left_alone() {
+fn corrupt_registry_is_left_untouched_without_a_last_good_copy() {
     let mut grove = node("grove-node-1", &nats::server()).impatient(1000).prepare();
     fs::create_dir(grove.path("share")).unwrap();
     fs::write(&grove.registry, "{\"nodes\": ").unwrap();

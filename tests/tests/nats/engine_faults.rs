@@ -1,5 +1,5 @@
-//! Everything that can be wrong with an engine: the agent stays up, /health says which, and all heals without a
-//! restart of the agent once the cause is gone.
+//! Engine failures. In each case the agent keeps running, `/health` reports the cause, and the node recovers once the
+//! cause is removed.
 
 use std::fs;
 use std::net::TcpListener;
@@ -20,7 +20,7 @@ fn tail(node: &Node) -> String {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn missing() {
+fn missing_engine_binary_is_reported_until_it_is_installed() {
     let (node, engine) = grove(|_| {});
     let agent = node.agent_pid();
     let check = node.until_reason("engine:process", "engine_missing");
@@ -32,7 +32,7 @@ fn missing() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn not_executable() {
+fn non_executable_engine_is_reported_until_it_is_replaced() {
     let (node, engine) = grove(|path| fs::write(path, "#!/bin/sh\n").unwrap());
     let agent = node.agent_pid();
     let check = node.until_reason("engine:process", "engine_not_executable");
@@ -43,7 +43,7 @@ fn not_executable() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn exits_at_once() {
+fn crash_loop_is_reported_with_exit_code_and_log_tail() {
     let (node, engine) = grove(|path| script(path, "echo 'the moon is full' >&2; exit 3"));
     let agent = node.agent_pid();
     let check = node.until_reason("engine:process", "engine_crash_loop");
@@ -59,11 +59,11 @@ fn exits_at_once() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn ignores_term() {
+fn engine_that_ignores_sigterm_is_reported_and_killed() {
     let (mut node, engine) = grove(|path| script(path, "trap '' TERM; echo deaf; while :; do sleep 1; done"));
     until("the engine runs", || tail(&node).contains("deaf").then_some(()));
     let pid = node.engine_pid();
-    // Stopped, because the node is taken out on purpose: the agent stays up.
+    // Removing the node makes the agent stop the engine while the agent itself keeps running.
     let registry = until("its entry is written", || {
         fs::read_to_string(&node.registry).ok().filter(|text| text.contains("grove-node-1"))
     });
@@ -73,21 +73,22 @@ fn ignores_term() {
     node.until_reason("engine:process", "engine_ignores_term");
     until("it was killed", || (!process::runs(pid)).then_some(()));
     node.until_reason("engine:process", "removed");
-    // Taken in again.
+    // Undo the removal.
     json["forests"]["grove"].as_object_mut().unwrap().remove("removed");
     fs::write(&node.registry, json.to_string()).unwrap();
     let marker = node.path("state/removed");
     fs::remove_file(&marker).unwrap();
-    // Before its trap stands, a TERM ends it at once.
+    // Wait until the script has installed its trap. Before that, SIGTERM would stop it immediately.
     until("it runs again, and is deaf again", || {
-        // An agent that had read the registry just before it changed may note the removal once more.
+        // If the agent read the registry just before the change, it may write the removal marker again.
         let _ = fs::remove_file(&marker);
         let pid = node.health()["engine"]["pid"].as_u64()?;
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
         (u64::from_str_radix(ignored.trim(), 16).ok()? & 0x4000 != 0).then_some(())
     });
-    // And at the agent's own end it is killed as well; until then the agent answers, and says so.
+    // The engine is also killed at agent shutdown. Until then the agent keeps responding and reports that it is
+    // stopping.
     node.signal(Signal::TERM);
     until_value("it says that it stops", || node.health()["step"].clone(), |step| step == "stopping");
     until_value(
@@ -106,7 +107,7 @@ fn ignores_term() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn port_taken() {
+fn client_port_conflict_is_reported_until_the_port_is_free() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let holder = TcpListener::bind((grove.ip, 4222)).unwrap();
     grove.start();
@@ -121,7 +122,7 @@ fn port_taken() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn another_server_at_the_monitoring_port_is_not_taken_for_ours() {
+fn foreign_server_on_the_monitoring_port_is_not_mistaken_for_the_engine() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     let mut command = std::process::Command::new(&server);

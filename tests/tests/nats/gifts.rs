@@ -1,4 +1,4 @@
-//! What the engine is given: it has it, and nobody else sees it.
+//! Launch options: the engine receives its environment variables, and their values do not leak anywhere else.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,7 +14,7 @@ const FILE: &str = "canary-of-a-file";
 const SHARED: &str = "canary-of-the-share";
 const ALL: [&str; 3] = [PLAIN, FILE, SHARED];
 
-/// Only its owner reads it.
+/// Writes a file in the node's directory with mode 0600.
 fn write(node: &Node, name: &str, text: &str) {
     let path = node.path(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -22,7 +22,7 @@ fn write(node: &Node, name: &str, text: &str) {
     fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
 }
 
-/// A node whose server tells everybody what it was given.
+/// Prepares a node whose engine prints its environment variables at startup.
 fn grove() -> Node {
     let grove = node("grove-node-1", "/replaced".as_ref())
         .given(&format!("env: {{ PLAIN: {PLAIN} }}"))
@@ -40,7 +40,7 @@ fn grove() -> Node {
     let config = config.replace("/replaced/env", &env.display().to_string());
     write(&grove, "agent.yaml", &config.replace("/replaced", &server.display().to_string()));
     write(&grove, "engine.env", &format!("# of this node\nFILE=\"{FILE}\"\n"));
-    // As morpheus leaves it there before the first node comes.
+    // morpheus writes this file before the first node starts.
     write(&grove, "share/secrets/grove.json", &format!("{{\"env\": {{\"SHARED\": \"{SHARED}\"}}}}"));
     grove
 }
@@ -56,7 +56,7 @@ fn has_none(what: &str, text: &str) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn the_engine_has_it_and_nobody_else_sees_it() {
+fn env_values_reach_the_engine_and_do_not_leak() {
     let mut grove = grove();
     has_none("check", &String::from_utf8_lossy(&grove.run(&["check", "--json"]).stdout));
     grove.start();
@@ -89,7 +89,7 @@ fn the_engine_has_it_and_nobody_else_sees_it() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_changed_value_waits_for_a_restart_and_a_file_for_all_eyes_is_refused() {
+fn changed_env_needs_a_restart_and_a_world_readable_env_file_is_rejected() {
     let mut grove = grove();
     grove.start();
     grove.until_pass();

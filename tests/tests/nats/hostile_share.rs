@@ -1,5 +1,5 @@
-//! Somebody who can write to the share means harm. Whatever stands in a file's place holds up no agent and takes no
-//! memory, is told, and leaves the engine alone; once the good file is back all is well, without a restart.
+//! An attacker with write access to the share replaces its files. The agent must report this without blocking, using
+//! much memory or disturbing the engine. It must recover without a restart once the valid file is back.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,10 +14,10 @@ use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// What an agent may take beside what it had, in KiB.
+/// Maximum growth of the agent's peak memory, in KiB.
 const MOST_MEMORY: u64 = 64 << 10;
 
-/// Puts something at the path; `false`: this system lets nobody.
+/// Creates a file system object at the path. Returns `false` if the system does not permit it.
 type Put = fn(&Path) -> bool;
 
 const THINGS: [(&str, Put); 6] = [
@@ -29,12 +29,12 @@ const THINGS: [(&str, Put); 6] = [
     ("too big: ", |path| sixty_megabytes(path).is_ok()),
 ];
 
-/// A pipe, or /dev/zero.
+/// Creates a FIFO, or a device node for `/dev/zero`.
 fn make(path: &Path, kind: FileType) -> bool {
     mknodat(CWD, path, kind, Mode::from_raw_mode(0o600), makedev(1, 5)).is_ok()
 }
 
-/// Valid JSON, and a registry.
+/// Writes a valid registry of 60 MB.
 fn sixty_megabytes(path: &Path) -> std::io::Result<()> {
     let mut file = fs::File::create(path)?;
     file.write_all(b"{\"forests\":{},\"nodes\":{},\"bulk\":[1")?;
@@ -51,7 +51,7 @@ fn clear(path: &Path) {
     }
 }
 
-/// A node that is well, and its engine.
+/// Starts a node, waits until it is healthy, and returns it with its engine's pid.
 fn well() -> (Node, u32) {
     let grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
@@ -90,20 +90,20 @@ fn put_in_place_of(name: &str) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn anything_in_place_of_the_registry() {
+fn special_or_oversized_file_in_place_of_the_registry_is_reported() {
     put_in_place_of("registry.json");
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn anything_in_place_of_the_secrets() {
+fn special_or_oversized_file_in_place_of_the_cluster_record_is_reported() {
     put_in_place_of("secrets/grove.json");
 }
 
-/// It starts by what is kept, and goes on when the share is as it was.
+/// The engine restarts from cached state, and keeps running when the share is restored.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn an_engine_that_dies_meanwhile() {
+fn engine_restarts_while_the_share_files_are_fifos() {
     let (mut grove, engine) = well();
     let files = ["registry.json", "secrets/grove.json"].map(|name| grove.path("share").join(name));
     let good = files.each_ref().map(|path| fs::read(path).unwrap());
@@ -125,12 +125,12 @@ fn an_engine_that_dies_meanwhile() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// The engine is told of no more nodes than are followed, and of none without a port.
+/// The engine gets at most 255 routes, and none for an entry without a valid port.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn entries_by_the_thousand() {
+fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
     let (mut grove, engine) = well();
-    // An address where nobody listens.
+    // This node is never started, so nothing listens on its address.
     let other = node("other", &nats::server()).prepare();
     let good = fs::read(&grove.registry).unwrap();
     let mut registry: Value = serde_json::from_slice(&good).unwrap();

@@ -1,4 +1,4 @@
-//! The life of an agent: killed, executed anew, refused beside another, stopped.
+//! The agent's lifecycle: start, SIGKILL, re-exec, upgrade, a conflict with a second agent, and shutdown.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -43,7 +43,7 @@ fn single_node_converges() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn an_agent_killed_with_9_leaves_its_engine_to_the_next() {
+fn restarted_agent_adopts_the_engine_after_sigkill() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     grove.until_pass();
@@ -58,7 +58,7 @@ fn an_agent_killed_with_9_leaves_its_engine_to_the_next() {
     assert_eq!(grove.engine_pid(), engine);
     assert!(fs::read_to_string(&log).unwrap().starts_with(&written), "its log goes on");
     assert_eq!(grove.health()["engine"]["restarts"], 0);
-    // An adopted engine that ends is noticed, and started again.
+    // The agent detects the exit of an adopted engine and restarts it.
     process::signal(engine, Signal::KILL);
     let next = until("another engine runs", || {
         grove.health()["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine))
@@ -71,10 +71,10 @@ fn an_agent_killed_with_9_leaves_its_engine_to_the_next() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn hup_puts_a_newer_agent_in_place_and_the_engine_does_not_notice() {
+fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
-    // The agent runs from a file of its own, so that a newer one can be put in its place.
+    // The agent runs from a private copy, so that the test can replace the binary.
     let binary = grove.path("forest-agent");
     programs::copy(&agent_binary(), &binary);
     grove.start_with(&binary);
@@ -87,7 +87,7 @@ fn hup_puts_a_newer_agent_in_place_and_the_engine_does_not_notice() {
     until_value("the newer file runs", exe, |path| !path.ends_with("(deleted)"));
     grove.until_pass();
     assert_eq!((grove.agent_pid(), grove.engine_pid()), (agent, engine));
-    // The child is still this process's own: its end is seen with its signal.
+    // The engine is still a child of the agent, so the agent learns which signal killed it.
     process::signal(engine, Signal::KILL);
     let exit = until_value(
         "the end is seen",
@@ -102,7 +102,7 @@ fn hup_puts_a_newer_agent_in_place_and_the_engine_does_not_notice() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn newer_programs_are_fetched_and_gone_over_to() {
+fn upgrade_downloads_verifies_and_starts_new_binaries() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
     let sha256 = |path: &Path| {
@@ -137,7 +137,7 @@ fn newer_programs_are_fetched_and_gone_over_to() {
     let engine_args = ["--engine", &new_engine, "--engine-sha256", &new_engine_sha256];
     let (newer_agent, newer_sha256) = (url(&newer), sha256(&newer));
     let agent_args = ["--agent", &newer_agent, "--agent-sha256", &newer_sha256];
-    // What is another file than was said, or no agent, changes nothing.
+    // A checksum mismatch, or a binary that is not an agent, changes nothing.
     let wrong = ["--agent", &newer_agent, "--agent-sha256", &new_engine_sha256];
     assert_eq!(upgrade(&wrong).1["error"]["reason"], "download_sha256");
     let wrong = ["--agent", &new_engine, "--agent-sha256", &new_engine_sha256];
@@ -180,7 +180,7 @@ fn newer_programs_are_fetched_and_gone_over_to() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// The signals that a process's main thread has blocked, as bits.
+/// Returns the mask of signals that the main thread of `pid` has blocked.
 fn blocked(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("SigBlk:")).unwrap();
@@ -189,17 +189,17 @@ fn blocked(pid: u32) -> u64 {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_term_close_to_a_hup_always_ends_the_agent_and_its_engine() {
+fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     for millis in (0..=60).step_by(5) {
         grove.start();
         let engine = grove.engine_pid();
-        // Go blocks all of them for moments of its own.
+        // The Go runtime occasionally blocks all signals for a moment.
         until("the engine hears HUP, INT and TERM", || (blocked(engine) & 0x4003 == 0).then_some(()));
         grove.signal(Signal::HUP);
         moment(Duration::from_millis(millis));
         grove.signal(Signal::TERM);
-        // Once more, while it stops.
+        // Send a second SIGTERM during shutdown.
         grove.signal(Signal::TERM);
         assert_eq!(grove.ended(), Some(0), "TERM {millis} ms after HUP");
         assert_eq!(grove.processes(), [], "TERM {millis} ms after HUP");
@@ -242,7 +242,7 @@ fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
     assert_eq!(second.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&second.stderr);
     assert!(stderr.contains(&format!("pid {}", grove.agent_pid())), "{stderr}");
-    // Also after the first has executed itself anew.
+    // The second agent is still refused after the first has re-executed itself.
     grove.signal(Signal::HUP);
     until("it has reloaded", || grove.log().contains("took over").then_some(()));
     assert_eq!(grove.run(&["run"]).status.code(), Some(1));
@@ -253,7 +253,7 @@ fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_config_that_the_running_engine_does_not_fit_is_said_after_a_reload() {
+fn reload_reports_restart_needed_when_the_engine_config_changed() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let engine = grove.engine_pid();
@@ -271,10 +271,10 @@ fn a_config_that_the_running_engine_does_not_fit_is_said_after_a_reload() {
     until_value("the worst of the fatal checks is told", engine_step, |step| {
         step["reason"] == "nats_unreachable"
     });
-    // A restart puts it right.
+    // A restart applies the new config.
     process::signal(engine, Signal::KILL);
     grove.until_pass();
-    // While it stops, it says so.
+    // The event log recorded the change.
     let events = grove.get("/events").unwrap().json().to_string();
     assert!(events.contains("\"step\":\"engine:process\""), "{events}");
     assert_eq!(grove.stop(), Some(0));
@@ -283,7 +283,7 @@ fn a_config_that_the_running_engine_does_not_fit_is_said_after_a_reload() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn whoever_follows_the_events_hears_each_as_it_comes() {
+fn event_stream_delivers_events_as_they_happen() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let mut stream = TcpStream::connect(grove.health_address()).unwrap();
@@ -301,11 +301,11 @@ fn whoever_follows_the_events_hears_each_as_it_comes() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_removed_node_stops_its_engine_whatever_else_does_not_stand() {
+fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let engine = grove.engine_pid();
-    // The engine's step is held from now on.
+    // Break the node-info step, which blocks the engine step.
     fs::remove_file(grove.path("node-info.json")).unwrap();
     fs::create_dir(grove.path("node-info.json")).unwrap();
     let check = grove.until_reason("engine:process", "node_info_write");
@@ -317,16 +317,17 @@ fn a_removed_node_stops_its_engine_whatever_else_does_not_stand() {
     let output = check["output"].as_str().unwrap();
     assert!(output.contains("forest-agent rejoin"), "{output}");
     until("the engine is gone", || (!process::runs(engine)).then_some(()));
-    // Every node can write that, of any other: whoever asks whether this machine may go hears that nothing was moved.
+    // Any node can mark any other as removed. `leave` must therefore report that no data was evacuated, because callers
+    // use it to decide whether the machine can be destroyed.
     let told: Value = serde_json::from_slice(&grove.run(&["leave", "--json"]).stdout).unwrap();
     assert_eq!((&told["status"], &told["emptied"]), (&"left".into(), &false.into()), "{told:#}");
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// The agent has begun anew, and something before the engine's step holds: nobody has said yet how an engine is started.
+/// After an agent restart, a step before the engine step fails, so the supervisor has no launch command yet.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn an_engine_that_dies_before_its_agent_knows_how_it_is_started_comes_back() {
+fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let engine = grove.engine_pid();
@@ -339,7 +340,7 @@ fn an_engine_that_dies_before_its_agent_knows_how_it_is_started_comes_back() {
     process::signal(engine, Signal::KILL);
     until("it is gone", || (!process::runs(engine)).then_some(()));
     until("its end is known", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
-    // Twice as long as the first wait before a start: that has to fail, for want of a command.
+    // Wait for twice the first restart delay, so that a start attempt fails for lack of a command.
     moment(Duration::from_secs(3));
     fs::remove_file(grove.path("jetstream")).unwrap();
     fs::rename(grove.path("elsewhere"), grove.path("jetstream")).unwrap();

@@ -1,5 +1,6 @@
-//! What the agent does where the meta leader refuses to take a server out, or is silent. A real leader comes to either by
-//! a race that cannot be had on demand, so a client of a real server stands in its place, with the words of 2.12.8.
+//! The agent's behaviour when the meta leader rejects a peer-remove request or does not respond. A real leader does so
+//! only after a race that cannot be triggered on demand, so a client of a real server acts as the leader, using the
+//! error messages of nats-server 2.12.8.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -23,7 +24,7 @@ struct Server {
 }
 
 impl Server {
-    /// One that takes so many clients.
+    /// Starts a server that accepts at most `clients` connections.
     fn start(clients: usize) -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), ports::claim());
         let (at, config) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
@@ -45,7 +46,8 @@ async fn connect(at: SocketAddr) -> Api {
     timeout(PATIENCE, tries).await.expect("the server takes clients")
 }
 
-/// Tries twice, with no patience, to have a server taken out by a leader that refuses in these words: the second error, and what the leader was asked.
+/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `words`. Returns
+/// the second error and the subjects of all requests.
 async fn remove(words: &str) -> (String, Vec<String>) {
     let server = Server::start(10);
     let api = connect(server.at).await;
@@ -74,7 +76,7 @@ async fn remove(words: &str) -> (String, Vec<String>) {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_leader_whose_change_of_members_never_ends_makes_way_for_another() {
+async fn leader_with_a_stuck_membership_change_is_asked_to_step_down() {
     let (error, asked) = remove("cluster member change is in progress").await;
     assert_eq!(asked, [REMOVE, REMOVE, STEP_DOWN]);
     assert!(error.contains("n2 goes on saying so, and lets another lead"), "{error}");
@@ -82,19 +84,20 @@ async fn a_leader_whose_change_of_members_never_ends_makes_way_for_another() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn any_other_refusal_is_told_and_the_leader_stays() {
+async fn other_peer_remove_errors_are_returned_without_a_step_down() {
     let (error, asked) = remove("JetStream system temporarily unavailable").await;
     assert_eq!(asked, [REMOVE, REMOVE]);
     assert!(error.contains("temporarily unavailable"), "{error}");
 }
 
-/// Is a link another connection after a question that nobody answered, at a server that takes so many clients?
+/// Returns whether the cached client reconnects after a request times out, on a server limited to `clients`
+/// connections.
 async fn is_another_after_silence(clients: usize) -> bool {
     let (server, mut link) = (Server::start(clients), Link::default());
     let _first = connect(server.at).await;
     let id = |api: &Api| api.client().server_info().client_id;
     let api = link.to(server.at, None, PATIENCE).await.unwrap();
-    // That nobody listens is an answer.
+    // "No responders" counts as a response, so the connection is kept.
     assert_eq!(api.heard(REMOVE, "".into(), PATIENCE).await.unwrap(), None);
     assert_eq!(id(&link.to(server.at, None, PATIENCE).await.unwrap()), id(&api));
 
@@ -107,7 +110,7 @@ async fn is_another_after_silence(clients: usize) -> bool {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_connection_that_met_silence_is_replaced_where_the_server_takes_another() {
+async fn connection_is_replaced_after_a_timeout_if_the_server_accepts_another() {
     assert!(is_another_after_silence(3).await);
     assert!(!is_another_after_silence(2).await);
 }

@@ -1,4 +1,4 @@
-//! What the agent tells programs: every JSON against its schema in docs/schemas, and /metrics as Prometheus reads it.
+//! The agent's machine-readable output: all JSON matches `docs/schemas`, and `/metrics` is valid OpenMetrics.
 
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::common::schema::check;
 
-/// What a command of the agent prints with `--json`.
+/// Runs an agent command with `--json` and returns its output.
 fn printed(node: &Node, args: &[&str]) -> Value {
     let output = node.run(&[args, &["--json"]].concat());
     serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{args:?}: {err}: {output:?}"))
 }
 
-/// Every endpoint's answer fits, whatever the node's state.
+/// Asserts that each JSON endpoint matches its schema and that the web page is served.
 fn check_endpoints(node: &Node) {
     check("health", &node.health());
     for name in ["forest", "events", "livez", "readyz"] {
@@ -31,9 +31,9 @@ fn check_endpoints(node: &Node) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn every_json_of_the_agent_fits_its_schema() {
+fn all_agent_json_output_matches_its_schema() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
-    // Before anything runs.
+    // These commands run before the agent is started.
     let planned = printed(&grove, &["register", "--dry-run"]);
     check("register", &planned);
     assert_eq!(planned["action"], "add");
@@ -70,7 +70,7 @@ fn every_json_of_the_agent_fits_its_schema() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn the_schemas_refuse_what_they_should() {
+fn livez_schema_rejects_invalid_documents() {
     let good = json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"});
     check("livez", &good);
     for wrong in [
@@ -83,7 +83,7 @@ fn the_schemas_refuse_what_they_should() {
 }
 
 fn metrics_are_those_of_health(node: &Node) {
-    // What is well may be doubted for a moment on a loaded machine.
+    // Under load, a healthy node may briefly fail a check.
     let (answer, health) = until("both say that all is well", || {
         let (answer, health) = (node.get("/metrics")?, node.health());
         let passes = parse(&answer.body).get("forest_agent_health_status") == Some(&0.0);
@@ -123,8 +123,8 @@ fn metrics_are_those_of_health(node: &Node) {
         && name.contains("forest_id=\"grove\"")));
 }
 
-/// Reads OpenMetrics' text as its definition says: each family told of before its samples, by HELP and TYPE, and
-/// the end marked. Samples by their names with labels.
+/// Parses OpenMetrics text and returns the samples, keyed by name and labels. As the specification requires, HELP and
+/// TYPE must precede the samples of each family, and the text must end with the EOF marker.
 fn parse(text: &str) -> BTreeMap<String, f64> {
     let body = text.strip_suffix("# EOF\n").expect("the end is marked");
     let (mut families, mut samples) = (BTreeMap::<&str, (bool, bool)>::new(), BTreeMap::new());

@@ -1,4 +1,4 @@
-//! What a forest and its laptop write is their owner's alone, however open the umask is of whoever starts them.
+//! Files written by morpheus and the agents have safe permissions, regardless of the caller's umask.
 
 use std::fs;
 use std::io::Write as _;
@@ -10,7 +10,7 @@ use forest_tests::{bounded, nats, owned, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Every password in it.
+/// Returns all passwords in `secrets`, recursively.
 fn passwords(secrets: &Value) -> Vec<String> {
     match secrets {
         Value::Object(fields) => {
@@ -23,7 +23,7 @@ fn passwords(secrets: &Value) -> Vec<String> {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn nothing_that_is_written_is_open_to_others_whatever_the_umask() {
+fn written_files_have_safe_permissions_regardless_of_umask() {
     owned::with_own_umask(|clear_umask| {
         let home = tempfile::tempdir().unwrap();
         clear_umask();

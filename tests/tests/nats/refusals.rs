@@ -1,4 +1,4 @@
-//! What is refused at the command line: the exit code, one message, and no side effect.
+//! Command-line errors of the agent: each gives an exit code and one message, and has no side effects.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use forest_tests::{bounded, nats};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_bad_config_is_refused_by_every_command_and_nothing_is_made() {
+fn invalid_config_fails_every_command_without_creating_files() {
     for command in ["run", "register", "check", "status", "install"] {
         let grove =
             node("grove-node-1", "/bin/true".as_ref()).config("password: hunter2\nnonsense: 1").prepare();
@@ -25,7 +25,7 @@ fn a_bad_config_is_refused_by_every_command_and_nothing_is_made() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_config_that_is_not_there_is_named() {
+fn missing_config_error_names_the_file() {
     let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
     fs::remove_file(grove.path("agent.yaml")).unwrap();
     let output = grove.run(&["check", "--json"]);
@@ -58,14 +58,14 @@ fn status_without_an_agent_says_how_to_start_one() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn status_of_another_agent_names_it() {
+fn status_fails_and_names_the_node_when_another_agent_responds() {
     let other = node("grove-node-2", &nats::server()).start();
     until("the other answers", || other.get("/livez"));
     let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let health = |ip| format!("health: \"{ip}:8223\"");
     fs::write(grove.path("agent.yaml"), config.replace(&health(grove.ip), &health(other.ip))).unwrap();
-    // One that takes more than two seconds to answer is told as none.
+    // Retry, because a response that takes more than two seconds is reported as a timeout.
     let output = until("the other is heard", || {
         let output = grove.run(&["status"]);
         (!String::from_utf8_lossy(&output.stderr).contains("no answer within")).then_some(output)
@@ -77,7 +77,7 @@ fn status_of_another_agent_names_it() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_finds_what_a_run_would_stumble_over() {
+fn check_reports_unusable_directories_and_port_conflicts() {
     let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
     fs::write(grove.path("run"), "").unwrap();
     fs::write(grove.path("jetstream"), "").unwrap();
@@ -95,9 +95,9 @@ fn check_finds_what_a_run_would_stumble_over() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_finds_no_fault_where_a_run_meets_none() {
+fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
-    // As two lines of agent.yaml and a mounted directory are: nothing was ever planted here.
+    // Simulate a first start, with only `agent.yaml` and an empty mounted share.
     fs::create_dir_all(grove.registry.parent().unwrap()).unwrap();
     let checked = |grove: &Node| {
         let output = grove.run(&["check", "--json"]);
@@ -110,7 +110,7 @@ fn check_finds_no_fault_where_a_run_meets_none() {
     let begun = Instant::now();
     grove.start();
     grove.until_pass();
-    // What a start goes through is warned of once it has lasted for twenty seconds.
+    // Transient startup states are logged as warnings once they have lasted 20 seconds.
     let is_slow = begun.elapsed() > Duration::from_secs(20);
     let warnings: Vec<String> =
         grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
@@ -124,7 +124,7 @@ fn check_finds_no_fault_where_a_run_meets_none() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_looks_at_every_step_and_touches_nothing() {
+fn check_covers_every_step_and_creates_no_files() {
     let grove = node("grove-node-1", "/nonexistent/nats-server".as_ref()).prepare();
     let output = grove.run(&["check", "--json"]);
     assert_eq!(output.status.code(), Some(1));

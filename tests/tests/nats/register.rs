@@ -1,4 +1,4 @@
-//! Many registrars on one registry: whole processes, real locks, kill -9.
+//! Many `forest-agent register` processes update one registry, using real file locks.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::common::registrars::{Registrars, with_reader};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn sixty_four_registrars_sixteen_at_a_time_lose_nobody() {
+fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
     let registrars = Registrars::new(64);
     let ((), reads) = with_reader(&registrars.registry(), || {
         std::thread::scope(|scope| {
@@ -34,7 +34,7 @@ fn sixty_four_registrars_sixteen_at_a_time_lose_nobody() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_dry_run_touches_nothing_and_tells_the_diff() {
+fn dry_run_prints_the_diff_and_changes_nothing() {
     let registrars = Registrars::new(1);
     let output = bounded::output(registrars.command(1).args(["--dry-run", "--json"]));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -67,7 +67,8 @@ fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
 }"#;
     fs::write(registrars.registry(), before).unwrap();
     for round in 0..100 {
-        // Another address each time, so that each one is an update; at the one of before nobody answers, and says so at once.
+        // Change the address so that every round is an update. Connections to the previous address are refused
+        // immediately.
         let config = registrars.dir.path().join("agent-1.yaml");
         let text = fs::read_to_string(&config).unwrap();
         let lines = text.lines().map(|line| match line.starts_with("address:") {

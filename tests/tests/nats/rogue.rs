@@ -1,4 +1,4 @@
-//! Servers with the right cluster name, and even the right password, knock at a forest.
+//! Rogue servers try to join a forest with the correct cluster name, and in some cases the correct password.
 
 use std::fs;
 use std::net::IpAddr;
@@ -19,18 +19,18 @@ use serde_json::{Value, json};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// What a rogue shows for itself.
+/// The kinds of invalid credentials that a rogue server presents.
 const ROGUES: [&str; 4] =
     ["no password", "no certificate", "another forest's certificate", "an old certificate"];
 
-/// The lines of its `cluster`.
+/// Returns the TLS lines of the rogue server's `cluster` block for the case `what`.
 fn shows(what: &str, record: &Record, ip: IpAddr, dir: &Path) -> String {
     let (authority, now) = (record.authority.as_ref().unwrap(), Timestamp::now());
     match what {
         "no certificate" => String::new(),
         "another forest's certificate" => {
             let other = Authority::generate(&"grove".parse().unwrap(), now).unwrap();
-            // It takes everybody itself.
+            // The rogue trusts the forest's CA, so any rejection comes from the forest.
             route::tls(&route::certificate(&other, ip, now, LIFETIME), authority, dir)
         }
         "an old certificate" => {
@@ -62,7 +62,7 @@ fn start(server: &Path, grove: &Node, what: &str, ip: IpAddr) -> Child {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_server_that_lacks_password_or_certificate_stays_out() {
+fn server_without_a_valid_password_and_certificate_cannot_join() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     grove.until_pass();
@@ -77,7 +77,7 @@ fn a_server_that_lacks_password_or_certificate_stays_out() {
         };
         let before = refused();
         let mut rogue = start(&server, &grove, what, ip);
-        // By the engine and by the witness.
+        // Both the engine and the witness must reject it.
         until(&format!("{what}: it is turned away at both ports"), || {
             refused().iter().zip(&before).all(|(now, before)| now != before).then_some(())
         });
@@ -95,10 +95,11 @@ fn a_server_that_lacks_password_or_certificate_stays_out() {
     assert_eq!(grove.processes(), []);
 }
 
-/// Whoever can write to the share can name a node, and its server's certificate may be one that was stolen from another.
+/// An attacker with write access to the share can register a node whose server uses a certificate stolen from another
+/// node.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_server_with_the_certificate_of_another_address_is_not_joined() {
+fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     grove.until_pass();

@@ -1,4 +1,4 @@
-//! A node whose share cannot be mounted: it says why, and starts no engine unless it knows its forest.
+//! A node whose share cannot be mounted reports the cause, and starts its engine only if it has cached state.
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,8 +9,8 @@ use forest_tests::node::{Node, node};
 use forest_tests::wait::until_value;
 use serde_json::Value;
 
-/// Gives the node a share on loopback. Where the kernel has no cifs a port that answers leads to the mount that
-/// says so; where it has, nobody answers at the port.
+/// Configures a loopback share that cannot be mounted. If the kernel lacks CIFS, the port accepts connections and the
+/// mount reports the missing support. Otherwise the port is closed.
 fn give_share(grove: &Node) -> TcpListener {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = if cifs() { 1 } else { server.local_addr().unwrap().port() };
@@ -40,7 +40,7 @@ fn reason() -> &'static str {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn it_is_said_and_no_lone_node_is_made() {
+fn new_node_reports_the_mount_failure_and_starts_no_engine() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let _server = give_share(&grove);
     grove.start();
@@ -49,12 +49,12 @@ fn it_is_said_and_no_lone_node_is_made() {
     assert!(check["output"].as_str().unwrap().contains("//127.0.0.1/backup"), "{check:#}");
     grove.until_reason("registry:entry", reason());
     grove.until_reason("engine:process", "engine_waits_for_registry");
-    // The mountpoint may have been made; nothing is ever written below it while nothing is mounted there.
+    // The mountpoint may exist, but nothing may be written under it while it is not mounted.
     assert!(fs::read_dir(grove.path("mnt")).map_or(0, Iterator::count) == 0);
     let answer: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
     let steps = answer["steps"].as_array().unwrap();
     let share = steps.iter().find(|step| step["name"] == "share").unwrap();
-    // Whether the kernel could load cifs cannot be told beforehand on every machine; that nothing is mounted can.
+    // `check` cannot always predict whether the kernel can load CIFS, but it always detects that nothing is mounted.
     assert_ne!(share["status"], "ok", "{answer:#}");
     assert!(!grove.log().contains("hunter2") && !answer.to_string().contains("hunter2"));
     assert_eq!(grove.stop(), Some(0));
@@ -63,7 +63,7 @@ fn it_is_said_and_no_lone_node_is_made() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_node_that_knows_its_forest_starts_without_the_share() {
+fn node_with_cached_state_starts_without_the_share() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));

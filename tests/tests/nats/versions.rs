@@ -1,4 +1,4 @@
-//! Servers of several versions on one store: an older one is never let at what a newer one wrote.
+//! nats-server version checks: unsupported versions are refused, and an older server never opens a newer one's store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn names_both(text: &Value) {
     assert!(text.contains(nats::NEWEST_VERSION) && text.contains(nats::OLDEST_SUPPORTED_VERSION), "{text}");
 }
 
-/// A node whose engine is a file of its own, with messages in its store.
+/// Starts a node with a private copy of the engine binary, and publishes messages to it.
 fn planted(new: &Path) -> (Node, PathBuf, Client) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("nats-server");
@@ -36,7 +36,7 @@ fn planted(new: &Path) -> (Node, PathBuf, Client) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_newer_is_back() {
+fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let (mut grove, engine, client) = planted(&new);
@@ -44,7 +44,7 @@ fn an_older_server_in_the_engines_place_is_not_started_and_all_heals_when_the_ne
         fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
     });
     programs::copy(&old, &engine);
-    // The engine goes on, and whoever wants it restarted hears what would become of it.
+    // The running engine is unaffected, but `restart` and `check` report the downgrade.
     let check = grove.until_reason("engine:process", "engine_downgrade");
     assert_eq!(check["status"], "warn");
     names_both(&check["output"]);

@@ -1,4 +1,4 @@
-//! A witness whose executable is fetched: as the engine's is, and by the node that has to run it.
+//! The node that runs the witness downloads and verifies its binary, as it does for the engine.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use forest_tests::wait::until_value;
 use forest_tests::{nats, owned};
 use sha2::{Digest, Sha256};
 
-/// A lone node, and so one that keeps the witness, whose witness comes from a file.
+/// Starts a single node, which therefore runs the witness, with a `file://` download for the witness binary.
 fn grove(sha256: &str) -> Node {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let (binary, url) = (grove.path("bin/witness"), nats::server());
@@ -25,7 +25,7 @@ fn grove(sha256: &str) -> Node {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn it_is_fetched_and_runs() {
+fn witness_binary_is_downloaded_and_started() {
     owned::with_own_umask(|clear_umask| {
         let bytes = fs::read(nats::server()).unwrap();
         let sha256: String = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -42,7 +42,7 @@ fn it_is_fetched_and_runs() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn another_file_than_was_asked_for_is_named_and_never_put_there() {
+fn witness_binary_with_a_wrong_checksum_is_reported_and_not_installed() {
     let grove = grove(&"0".repeat(64));
     let check = until_value(
         "the wrong file is named",

@@ -1,10 +1,10 @@
-//! The rules of docs/ARCHITECTURE.md, checked on the text of the workspace.
+//! Checks the workspace's source files against the rules in `docs/ARCHITECTURE.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Folder of a crate, and what it must not depend on.
+/// Each crate's directory, with the dependencies that are forbidden for it.
 const IMPORT_RULE: [(&str, &[&str]); 4] = [
     ("core", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
     ("agent", &["morpheus", "forest-tests"]),
@@ -16,7 +16,7 @@ const IMPORT_RULE: [(&str, &[&str]); 4] = [
 const LOCKS: &str = "core/src/registry/flock.rs";
 
 #[test]
-fn crates_import_only_what_they_may() {
+fn crates_have_no_forbidden_dependencies() {
     for (folder, forbidden) in IMPORT_RULE {
         let manifest = read(&format!("{folder}/Cargo.toml"));
         let dependencies = dependencies(&manifest);
@@ -49,7 +49,7 @@ fn xtask_requires_only_dependencies_of_the_two_programs() {
 }
 
 #[test]
-fn modules_import_from_the_floors_below_alone() {
+fn modules_import_only_from_lower_layers() {
     let drawn = drawn_floors();
     assert!(drawn.contains_key("agent/src"), "docs/ARCHITECTURE.md draws no floors of agent/src");
     for (folder, floors) in drawn {
@@ -80,7 +80,7 @@ fn files_stay_small() {
 }
 
 #[test]
-fn lints_are_expected_with_a_reason_and_never_allowed() {
+fn lints_are_never_suppressed_with_allow() {
     let (outer, inner) = (["#[", "allow("].concat(), ["#![", "allow("].concat());
     assert_eq!(lines_with("", &outer), [""; 0]);
     assert_eq!(lines_with("", &inner), [""; 0]);
@@ -94,7 +94,7 @@ fn files_are_locked_in_one_module() {
     assert_eq!(found, [""; 0], "locks belong into {LOCKS}");
 }
 
-/// Where packages come from is the business of each machine's own set-up. Cargo.lock is Cargo's.
+/// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.
 #[test]
 fn no_file_names_the_host_of_a_package_registry() {
     let hosts =
@@ -108,7 +108,7 @@ fn no_file_names_the_host_of_a_package_registry() {
     }
 }
 
-/// The floors in the drawings of docs/ARCHITECTURE.md, by folder; of each the highest first.
+/// Returns the module layers listed in `docs/ARCHITECTURE.md`, keyed by directory, with the highest layer first.
 fn drawn_floors() -> BTreeMap<String, Vec<Vec<String>>> {
     let text = read("docs/ARCHITECTURE.md");
     let drawings = text.split("```text\nfloors of ").skip(1);
@@ -121,7 +121,7 @@ fn drawn_floors() -> BTreeMap<String, Vec<Vec<String>>> {
     drawings.map(drawing).collect()
 }
 
-/// The top module that a file of production code belongs to, by its path in `src`.
+/// Returns the top-level module of a path relative to `src`, or `None` for crate roots and test code.
 fn module_of(path: &str) -> Option<&str> {
     let is_for_tests = |part: &str| ["tests", "model"].contains(&part) || part.ends_with("_tests");
     let is_crate = ["lib.rs", "main.rs"].contains(&path);
@@ -130,7 +130,7 @@ fn module_of(path: &str) -> Option<&str> {
     (!is_crate && !test).then(|| first.trim_end_matches(".rs"))
 }
 
-/// The top modules that production code names, as `crate::module` or in `crate::{…}`.
+/// Returns the top-level modules that non-test code refers to as `crate::module` or in `crate::{…}`.
 fn imports(text: &str) -> BTreeSet<String> {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let code: Vec<_> = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
@@ -167,7 +167,7 @@ fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).expect("a source file, UTF-8")
 }
 
-/// Every file of ours, relative to the root: what was built or installed left out.
+/// Returns the paths of all project files, relative to the root. Build output and installed tools are excluded.
 fn files() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut folders = vec![PathBuf::new()];
@@ -192,7 +192,7 @@ fn sources() -> Vec<String> {
     files().into_iter().filter(|file| file.ends_with(".rs")).collect()
 }
 
-/// Lines of code in `folder` that hold `text`, as `file: line`; comments do not count.
+/// Returns the non-comment lines in `folder` that contain `text`, formatted as `file: line`.
 fn lines_with(folder: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for file in sources().iter().filter(|file| Path::new(file).starts_with(folder)) {
@@ -203,7 +203,7 @@ fn lines_with(folder: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// Names in every dependency section of a manifest.
+/// Returns the crate names in all dependency sections of a manifest.
 fn dependencies(manifest: &str) -> BTreeSet<&str> {
     let mut inside = false;
     let mut names = BTreeSet::new();

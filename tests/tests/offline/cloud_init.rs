@@ -1,4 +1,4 @@
-//! What the user-data says to the agent is what the agent reads.
+//! Checks that the agent parses the config in the generated user data as intended.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ fn download(url: &str) -> Download {
     Download { url: url.parse().unwrap(), sha256: DIGEST.parse().unwrap() }
 }
 
-/// agent.yaml as cloud-init takes it out of the rendered user-data: the block after its `content: |`.
+/// Renders the user data, extracts the `content: |` block of `agent.yaml` as cloud-init would, and parses it.
 fn settings(username: &str) -> Settings {
     let plan = UserData {
         forest: "grove".parse().unwrap(),
@@ -48,7 +48,7 @@ fn settings(username: &str) -> Settings {
 }
 
 #[test]
-fn the_agent_understands_all_of_it() {
+fn agent_parses_the_config_from_the_user_data() {
     let settings = settings("u12345");
     let share = settings.share.unwrap();
     assert_eq!((share.host.as_str(), share.path.as_str()), ("u12345.your-storagebox.de", "backup/morpheus"));
@@ -66,7 +66,7 @@ fn the_agent_understands_all_of_it() {
 }
 
 #[test]
-fn the_agent_reads_odd_names_as_they_are() {
+fn usernames_with_yaml_special_characters_round_trip() {
     for name in [
         "007", "yes", "~", "null", "1e3", "a b", "#a", "- a", "\"", "'", "\\", "$(x)", "{a}", "é",
         "\u{2028}", " a ",

@@ -1,4 +1,4 @@
-//! What the documents say that can be checked: the table of reason codes is the one in the code.
+//! Checks the documentation: the reason code table, relative links and the table of contents.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn the_table_of_reasons_is_the_codes() {
+fn reason_code_table_matches_the_code() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, _) = text.split_once(MARK).expect("docs/health.md has the mark of the table");
@@ -27,7 +27,7 @@ fn the_table_of_reasons_is_the_codes() {
 }
 
 #[test]
-fn every_relative_link_of_the_documents_leads_somewhere() {
+fn relative_links_in_the_docs_resolve() {
     let at_top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
     let book = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let documents =
@@ -46,7 +46,7 @@ fn every_relative_link_of_the_documents_leads_somewhere() {
 }
 
 #[test]
-fn the_book_has_every_document() {
+fn summary_lists_every_document() {
     let summary = std::fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
     for entry in std::fs::read_dir(root().join("docs")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();

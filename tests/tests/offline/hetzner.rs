@@ -1,4 +1,4 @@
-//! The client of Hetzner Cloud against the fake: what it does with every kind of answer, and with none.
+//! Tests the Hetzner Cloud client against the fake API, including error responses and timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(60);
 
 fn timing() -> Timing {
     let brief = Duration::from_millis(5);
-    // A request that hangs is told from one on a busy machine.
+    // The request timeout is long, so that a slow response under load is not mistaken for a hang.
     Timing { request: LONG, wait: brief, longest_wait: brief, poll: brief, locked_wait: brief }
 }
 
@@ -53,7 +53,7 @@ fn reason<T: std::fmt::Debug>(result: Result<T, ApiError>) -> Reason {
 }
 
 #[tokio::test]
-async fn a_server_is_made_found_and_deleted() {
+async fn server_is_created_listed_and_deleted() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let created = client.create_server(&server("grove-node-1")).await.unwrap();
@@ -87,7 +87,7 @@ async fn all_pages_are_read() {
 }
 
 #[tokio::test]
-async fn the_catalogue_is_understood() {
+async fn server_types_locations_images_and_currency_are_parsed() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let types = client.server_types().await.unwrap();
@@ -105,7 +105,7 @@ async fn the_catalogue_is_understood() {
 }
 
 #[tokio::test]
-async fn keys_firewalls_and_groups_come_and_go() {
+async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let key = client.create_ssh_key("laptop", "ssh-ed25519 AAAA me", &labels()).await.unwrap();
@@ -136,7 +136,7 @@ async fn keys_firewalls_and_groups_come_and_go() {
 }
 
 #[tokio::test]
-async fn what_passes_is_tried_six_times_and_no_more() {
+async fn transient_errors_are_attempted_at_most_six_times() {
     for fault in [
         Fault::Refuse(409, "conflict"),
         Fault::Refuse(429, "rate_limit_exceeded"),
@@ -158,7 +158,7 @@ async fn what_passes_is_tried_six_times_and_no_more() {
 }
 
 #[tokio::test]
-async fn what_does_not_pass_is_tried_once() {
+async fn non_transient_errors_are_not_retried() {
     for (fault, due) in [
         (Fault::Refuse(401, "unauthorized"), Reason::HetznerUnauthorized),
         (Fault::Refuse(403, "forbidden"), Reason::HetznerForbidden),
@@ -183,7 +183,7 @@ async fn what_does_not_pass_is_tried_once() {
 }
 
 #[tokio::test]
-async fn what_is_locked_is_waited_for() {
+async fn delete_is_retried_while_the_server_is_locked() {
     let fake = FakeHetzner::start();
     fake.world().action_takes = 9;
     let client = client(&fake);
@@ -194,7 +194,7 @@ async fn what_is_locked_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_create_whose_answer_is_lost_makes_no_second_server() {
+async fn create_with_a_lost_response_does_not_duplicate_the_server() {
     let fake = FakeHetzner::start();
     fake.inject(Rule::on("POST", "/servers", Fault::Lost));
     let err = client(&fake).create_server(&server("grove-node-1")).await.unwrap_err();
@@ -203,7 +203,7 @@ async fn a_create_whose_answer_is_lost_makes_no_second_server() {
 }
 
 #[tokio::test]
-async fn an_action_that_fails_says_why() {
+async fn failed_action_reports_its_error() {
     let fake = FakeHetzner::start();
     fake.world().failing_actions.push(("create_server", "resource_unavailable"));
     let client = client(&fake);
@@ -218,7 +218,7 @@ async fn an_action_that_fails_says_why() {
 }
 
 #[tokio::test]
-async fn actions_are_asked_for_together_and_not_for_ever() {
+async fn actions_are_polled_in_one_request_until_the_timeout() {
     let fake = FakeHetzner::start();
     fake.world().action_takes = u64::from(u32::MAX);
     let client = client(&fake);
@@ -237,7 +237,7 @@ async fn actions_are_asked_for_together_and_not_for_ever() {
 }
 
 #[tokio::test]
-async fn a_request_that_hangs_ends() {
+async fn hanging_request_times_out() {
     let fake = FakeHetzner::start();
     fake.inject(Rule::next(Fault::Hang).always());
     let timing = Timing { request: Duration::from_millis(50), ..timing() };
@@ -245,13 +245,13 @@ async fn a_request_that_hangs_ends() {
     let err = client_of(&fake.endpoint(), TOKEN, timing).locations().await.unwrap_err();
     assert_eq!(err.reason(), Reason::HetznerUnreachable);
     assert!(err.to_string().contains("no answer within 0.05 s"), "{err}");
-    // One whose time was over before it came to the fake is not counted there, or not yet.
+    // The fake may not have counted a request that timed out before it arrived.
     assert!((1..=6).contains(&fake.world().requests));
     assert!(began.elapsed() < LONG);
 }
 
 #[tokio::test]
-async fn nobody_there_and_a_wrong_token_are_said_at_once() {
+async fn refused_connection_and_invalid_token_are_reported() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let endpoint = format!("http://127.0.0.1:{port}/v1");
     let err = client_of(&endpoint, TOKEN, Timing::default()).locations().await.unwrap_err();
@@ -263,9 +263,9 @@ async fn nobody_there_and_a_wrong_token_are_said_at_once() {
 }
 
 #[tokio::test]
-async fn a_budget_that_runs_dry_is_not_hammered_at() {
+async fn exhausted_rate_limit_fails_after_a_bounded_number_of_retries() {
     let fake = FakeHetzner::start();
-    // So many an hour that one comes back each millisecond.
+    // This hourly limit refills one request per millisecond.
     fake.world().budget = (3_600_000, 2);
     let client = client(&fake);
     client.locations().await.unwrap();

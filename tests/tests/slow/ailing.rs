@@ -1,4 +1,4 @@
-//! Servers that live and are of no use: another takes their place, and nobody has to look.
+//! Watchdog: the agent automatically restarts a server that is still running but hung.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use forest_tests::wait::{moment, until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
-/// A stream with one copy, and a publisher into it.
+/// Creates a stream with one replica and starts a publisher for it.
 fn publish(node: &Node) -> Publisher {
     Client::connect(&[node.client_address()]).run(|js| async move {
         let (name, subjects) = ("kept".to_owned(), vec!["kept".to_owned()]);
@@ -28,7 +28,7 @@ fn until_more(publisher: &Publisher, more: usize) {
     until("messages are acknowledged", || (publisher.count() >= from + more).then_some(()));
 }
 
-/// Ends the publisher: all that was ever acknowledged is there.
+/// Stops the publisher and asserts that every acknowledged message is in the stream.
 #[track_caller]
 fn all_are_there(node: &Node, publisher: Publisher) {
     let published = publisher.stop();
@@ -51,7 +51,7 @@ fn said_hung(node: &Node) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_silent_engine_is_replaced_and_so_is_a_silent_witness() {
+fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).config("hung_after: 2s").start();
     grove.until_pass();
@@ -77,10 +77,10 @@ fn a_silent_engine_is_replaced_and_so_is_a_silent_witness() {
     assert_eq!(grove.processes(), []);
 }
 
-/// The race that makes a server say so cannot be had on demand, so the line is written for it.
+/// The race that causes this log line cannot be triggered on demand, so the test appends the line itself.
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_engine_that_has_dropped_a_subscription_is_replaced() {
+fn watchdog_restarts_an_engine_that_dropped_a_subscription() {
     let grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let (engine, publisher) = (grove.engine_pid(), publish(&grove));
@@ -99,7 +99,7 @@ fn an_engine_that_has_dropped_a_subscription_is_replaced() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn restart_replaces_an_engine_that_hears_nothing() {
+fn restart_command_replaces_a_frozen_engine() {
     let mut grove = node("grove-node-1", &nats::server()).config("hung_after: 0").start();
     grove.until_pass();
     let engine = grove.engine_pid();
@@ -109,7 +109,7 @@ fn restart_replaces_an_engine_that_hears_nothing() {
     assert_ne!(grove.engine_pid(), engine);
     assert!(!process::runs(engine) && !said_hung(&grove));
 
-    // An agent that lives and is silent for longer than a question lasts is no agent that is not there.
+    // An agent that is unresponsive for longer than one request timeout must not be treated as absent.
     process::signal(grove.agent_pid(), Signal::STOP);
     let mut restart = grove.command(&["restart"]).spawn().unwrap();
     moment(Duration::from_secs(3));
@@ -120,9 +120,9 @@ fn restart_replaces_an_engine_that_hears_nothing() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn streams_come_back_once_a_full_disk_has_room() {
+fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
     let server = nats::server();
-    // The disk of most machines: all is on it.
+    // On most machines, the store and the state directory are on the same disk.
     for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
         let mut grove = node("grove-node-1", &server).prepare();
         let disk = Disk::holding(&grove, dirs);

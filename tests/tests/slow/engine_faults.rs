@@ -9,8 +9,8 @@ use crate::common::faulty_engine::{grove, heals, script};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn floods_its_log() {
-    // 100 MB, in lines, and then a server as it should be.
+fn log_flood_is_reported_and_the_log_size_stays_bounded() {
+    // The script writes 100 MB of log lines and then starts a real server.
     let server = nats::server().display().to_string();
     let body = format!("yes 'the same line over and over' | head -c 100000000\nexec {server} \"$@\"");
     let (node, engine) = grove(|path| script(path, &body));

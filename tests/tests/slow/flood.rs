@@ -1,4 +1,4 @@
-//! A flood at the agent's port: the node's work goes on, and whoever else asks gets an answer.
+//! A connection flood on the agent's HTTP port neither blocks reconciliation nor locks out other clients.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
@@ -13,13 +13,13 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-/// What the agent may have of memory, bytes.
+/// Maximum memory use of the agent, in bytes.
 const MEMORY: u64 = 64 << 20;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn under_a_flood_health_answers_the_engine_comes_back_and_memory_stays_small() {
-    // As many descriptors as the unit gives, where that is allowed here, and very few.
+fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
+    // Test with the systemd unit's file descriptor limit (or the hard limit, if that is lower) and with a very low one.
     for limit in ["65536 2>/dev/null || ulimit -n $(ulimit -Hn)", "256"] {
         let mut grove = node("grove-node-1", &nats::server()).prepare();
         let limited = grove.path("limited");
@@ -35,7 +35,7 @@ fn under_a_flood_health_answers_the_engine_comes_back_and_memory_stays_small() {
         let (mut answers, mut memory) = (Vec::new(), 0);
         until("another engine serves", || {
             let asked = Instant::now();
-            // That it answers beside the flood ends this wait; how soon it does, `make bench` tells.
+            // The test only requires a response during the flood. `make bench` measures the latency.
             let health = grove.health();
             answers.push(asked.elapsed());
             memory = memory.max(process::memory(grove.agent_pid()));
@@ -53,9 +53,9 @@ fn under_a_flood_health_answers_the_engine_comes_back_and_memory_stays_small() {
     }
 }
 
-/// So many browsers show the page of the node.
+/// Number of simulated browsers that show the node's web page.
 const PAGES: u8 = 100;
-/// So many of them are at one address.
+/// Number of browsers per source address.
 const AT_ONE: u8 = 15;
 
 async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream> {
@@ -67,7 +67,7 @@ async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream>
     BufReader::new(stream)
 }
 
-/// Waits for a change, as the page does, and loads itself anew; how large it is.
+/// Waits for an event and then reloads, as the web page does. Returns the page size in bytes.
 async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender<()>) -> usize {
     let mut lines = get(to, from, "/events?follow").await.lines();
     let mut listens = Some(listens);
@@ -76,7 +76,7 @@ async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender
             drop(listens.take());
         }
         if line.starts_with("data:") {
-            // An answer that does not begin within five seconds is cut off; whoever sees that loads it again.
+            // A response that does not start within five seconds is aborted, and a user would then reload.
             for _ in 0..20 {
                 let mut page = String::new();
                 let read = get(to, from, "/").await.read_to_string(&mut page).await;
@@ -92,7 +92,7 @@ async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_hundred_open_pages_hear_of_a_change_and_hold_up_nothing() {
+fn hundred_open_pages_receive_an_event_without_blocking_the_agent() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let (engine, to) = (grove.engine_pid(), grove.health_address());
@@ -103,7 +103,7 @@ fn a_hundred_open_pages_hear_of_a_change_and_hold_up_nothing() {
         pages.spawn_on(page(to, from, listens.clone()), runtime.handle());
     }
     drop(listens);
-    // Closed once every page has dropped its own end.
+    // The channel closes once every page has subscribed and dropped its sender.
     assert_eq!(runtime.block_on(all_listen.recv()), None);
     process::signal(engine, Signal::KILL);
     let sizes = runtime.block_on(pages.join_all());

@@ -1,4 +1,4 @@
-//! Registrars that are killed at random moments.
+//! `forest-agent register` processes are killed at random times.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::common::registrars::{Registrars, with_reader};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn registrars_killed_at_random_moments_lose_nothing_and_leave_no_lease() {
+fn killed_register_commands_lose_no_entries_and_leave_no_lease() {
     const ROUNDS: usize = 500;
     const AT_ONCE: usize = 5;
     let registrars = Registrars::new(ROUNDS);
     let (finished, _) = with_reader(&registrars.registry(), || {
         let mut finished = Vec::new();
-        // So long that some finish and some do not, whatever else the machine does.
+        // The maximum delay adapts to the load, so that some processes finish and others are killed.
         let mut longest = Duration::from_millis(12);
         for round in 0..ROUNDS / AT_ONCE {
             let before = finished.len();
@@ -35,7 +35,7 @@ fn registrars_killed_at_random_moments_lose_nothing_and_leave_no_lease() {
         }
         finished
     });
-    // One more takes the lease at once, whoever died with it, and clears up.
+    // The next run acquires the lease immediately, even if its holder was killed, and cleans up.
     let output = bounded::output(&mut registrars.command(1));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let ids = registrars.ids();

@@ -18,7 +18,7 @@ use crate::common::ssh::{
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_forest_of_such_machines_is_reached_read_and_upgraded() {
+fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     let machines = with_a_share(2);
     let _ = plant(&machines, "plant ssh root@m1 root@m2 --name grove --json --yes").exits(0);
 
@@ -46,7 +46,7 @@ fn a_forest_of_such_machines_is_reached_read_and_upgraded() {
     let _ = run(&machines, "teardown grove --yes").exits(0);
     is_given_back(&machines, 2);
 
-    // What was left there is in nobody's way.
+    // The data that teardown left behind does not block a new forest.
     let _ = plant(&machines, "plant ssh root@m1 --name elm --json --yes").exits(0);
     let _ = run(&machines, "teardown elm --data --yes --json").exits(0);
     is_given_back(&machines, 1);
@@ -55,10 +55,10 @@ fn a_forest_of_such_machines_is_reached_read_and_upgraded() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_planting_that_was_killed_goes_on_and_no_machine_is_taken_from_others() {
+fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
     let mut machines = with_a_share(2);
     let line = "plant ssh root@m1 root@m2 --name grove --json --yes";
-    // Whoever answers with another key than the known one is told nothing.
+    // Nothing is sent to a host whose key is not in `known_hosts`.
     let known = machines.path(".ssh/known_hosts");
     let keys = fs::read_to_string(&known).unwrap();
     fs::write(&known, "").unwrap();
@@ -77,7 +77,7 @@ fn a_planting_that_was_killed_goes_on_and_no_machine_is_taken_from_others() {
     let planted = plant(&machines, line).exits(0).json();
     assert_eq!(planted["nodes"].as_array().unwrap().len(), 2, "{planted:#}");
 
-    // Whose they are is known here; and there, to whoever does not know it.
+    // A machine in use is detected from the local inventory or, without that, on the machine itself.
     let elm = "plant ssh root@m2 --name elm --yes";
     assert!(plant(&machines, elm).exits(2).err.contains("root@m2 is a node already"));
     let (own, other) = (machines.path(".local/state/morpheus/machines"), machines.path("other"));
@@ -92,7 +92,7 @@ fn a_planting_that_was_killed_goes_on_and_no_machine_is_taken_from_others() {
     is_given_back(&machines, 1);
     machines.power_on(2);
     until("sshd answers", || (machines.run(2, "true").code == Some(0)).then_some(()));
-    // By what the refusal said.
+    // Run the commands that the error message suggested.
     let _ = machines.run(2, "forest-agent uninstall && rm /etc/morpheus/agent.yaml").exits(0);
     let _ = plant(&machines, &format!("{elm} --dry-run")).exits(0);
 }

@@ -1,6 +1,6 @@
-//! Every file in which a node keeps its state, cut, emptied, deleted or replaced by its older self, while it runs and
-//! before a start: the node is well again by itself, its server has not noticed, and what the file said is back. The
-//! table of docs/state.md.
+//! Truncates, empties, deletes or rolls back every state file of a node, both while it runs and before it starts. The
+//! node must recover on its own, without restarting a running server, and restore the contents as the table in
+//! `docs/state.md` describes.
 
 use std::convert::Infallible;
 use std::fs;
@@ -18,17 +18,17 @@ use forest_tests::{http, nats};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// What becomes of a file that was damaged while its node runs.
+/// The expected outcome for a file that is damaged while its node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// It says again what it said.
+    /// The agent restores the contents.
     Back,
-    /// It is left as it is: nobody misses it before the next start, or at all.
+    /// The file stays damaged, because it is not needed before the next start, or not at all.
     Left,
 }
 use End::{Back, Left};
 
-/// Files that are damaged together, and how it ends.
+/// Groups of files that are damaged together, with the expected outcome.
 const ROWS: &[(&[&str], End)] = &[
     (&["state/limits.json"], Back),
     (&["state/cluster.json"], Back),
@@ -60,36 +60,36 @@ const ROWS: &[(&[&str], End)] = &[
     (&["share/secrets/grove.json", "share/secrets/.grove.last-good.json"], Back),
 ];
 
-/// What is done to a file: `now` it says this, `before` it said that. `None`: it is deleted.
+/// Returns a file's damaged contents, given its current (`now`) and older (`before`) contents. `None` deletes the file.
 type Damage = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn cut() {
+fn node_recovers_from_truncated_state_files() {
     damaged_by(|now, _| Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() }));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn emptied() {
+fn node_recovers_from_empty_state_files() {
     damaged_by(|_, _| Some(Vec::new()));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn deleted() {
+fn node_recovers_from_deleted_state_files() {
     damaged_by(|_, _| None);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn replaced_by_their_older_selves() {
+fn node_recovers_from_rolled_back_state_files() {
     damaged_by(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
 }
 
 fn damaged_by(damage: Damage) {
     let mut grove = node("grove-node-1", &nats::server()).impatient(1500).prepare();
-    // More than any disk here has: limits that were derived anew would be lower, which no server takes while it runs.
+    // This limit exceeds any real disk. Recomputed limits would be lower, which a running server does not accept.
     fs::create_dir(grove.path("state")).unwrap();
     fs::write(grove.path("state/limits.json"), r#"{"max_memory":67108864,"max_file":2199023255552}"#)
         .unwrap();
@@ -111,7 +111,7 @@ fn damaged_by(damage: Damage) {
         assert_eq!(bench.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
     }
 
-    // Before a start: all that is the node's own, then what the forest shares.
+    // Damage the files of a stopped node, one location at a time.
     for place in ["share/registry", "share/secrets", "run", "state"] {
         assert_eq!(bench.grove.stop(), Some(0));
         let files = ROWS.iter().flat_map(|(files, _)| *files);
@@ -127,7 +127,7 @@ fn damaged_by(damage: Damage) {
 
 struct Bench {
     grove: Node,
-    /// What all files said before.
+    /// The older contents of all files.
     before: Vec<(String, Vec<u8>)>,
 }
 
@@ -135,14 +135,14 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
     let names = ROWS.iter().flat_map(|(files, _)| *files);
     let read = |name: &&str| Some(((*name).to_owned(), fs::read(grove.path(name)).ok()?));
     let mut files: Vec<_> = names.filter_map(read).collect();
-    // As it was while the forest was founded.
+    // Simulate the file's contents during bootstrap.
     let cluster = files.iter_mut().find(|(name, _)| name == "state/cluster.json").unwrap();
     cluster.1 = String::from_utf8(cluster.1.clone()).unwrap().replace("member", "founding").into_bytes();
     files
 }
 
 impl Bench {
-    /// The laptop writes into the registry, a node is taken out, a stream gets a message.
+    /// Advances the state: edits the forest record as the CLI would, adds a tombstone and publishes a message.
     fn goes_on(&mut self) {
         let (grove, gone) = ("grove".parse().unwrap(), "grove-node-3".parse().unwrap());
         let change = |registry: &Registry| {
@@ -170,7 +170,7 @@ impl Bench {
         );
     }
 
-    /// Damages files, and returns what each said.
+    /// Damages `files` and returns their previous contents.
     fn damage(&self, files: &[&str], damage: Damage) -> Vec<(String, Value)> {
         let damaged = files.iter().map(|file| {
             let (path, said) = (self.grove.path(file), self.said(file));
@@ -185,7 +185,7 @@ impl Bench {
         damaged.collect()
     }
 
-    /// What a file says, but for when and how often it was written.
+    /// Returns a file's contents without the `updated_at` and `revision` fields.
     fn said(&self, file: &str) -> Value {
         let text = fs::read(self.grove.path(file)).unwrap_or_default();
         let mut value: Value = serde_json::from_slice(&text)
@@ -197,8 +197,8 @@ impl Bench {
         value
     }
 
-    /// Waits until all looks that begin from now on find the node well. Copies of what was corrupt are deleted, as a
-    /// person does.
+    /// Waits until a check that ran after this call reports the node as healthy. Meanwhile it deletes quarantined
+    /// files, as an operator would.
     #[track_caller]
     fn until_well(&self, what: &str) {
         let since = rfc3339(Timestamp::now());
@@ -229,13 +229,13 @@ impl Bench {
         json!([config["max_memory"], config["max_storage"]])
     }
 
-    /// The message is there, and what the laptop recorded.
+    /// Waits until the stream has its message and the registry has the CLI's changes.
     fn knows_all(&self) {
         until("the stream has its message", || {
             let jsz = http::get((self.grove.ip, 8222).into(), "/jsz").ok()?.json();
             (jsz["messages"] == 1).then_some(())
         });
-        // A look that was under way at the last write has not seen it.
+        // A check that was running during the last write has not seen that write.
         until_value(
             "the registry has what the laptop recorded",
             || self.said("share/registry.json")["forests"]["grove"].clone(),
@@ -246,17 +246,17 @@ impl Bench {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn what_another_program_drops_from_the_registry_comes_back_and_is_told() {
+fn registry_data_dropped_by_another_program_is_restored_and_reported() {
     let grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let mut bench = Bench { before: Vec::new(), grove };
     bench.goes_on();
-    // As NimsForest's own library writes it.
+    // NimsForest's own library writes the registry without the `forests` key.
     let mut registry = bench.said("share/registry.json");
     registry.as_object_mut().unwrap().remove("forests");
     registry["nodes"]["wood"] = json!([{"id": "wood-1", "ip": "fd00::9", "forest_id": "wood"}]);
     until("it is told", || {
-        // Whoever asks for no lease may be written over by one who just has it, and writes again.
+        // This write bypasses the lease, so the lease holder may overwrite it. Repeat it in that case.
         if bench.said("share/registry.json").get("forests").is_some() {
             fs::write(bench.grove.path("share/registry.json"), registry.to_string()).unwrap();
         }
@@ -273,7 +273,7 @@ fn what_another_program_drops_from_the_registry_comes_back_and_is_told() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn nodes_that_earlier_tools_have_listed_get_agents() {
+fn agents_start_on_registry_entries_written_by_legacy_tools() {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
     let node = |n: u8| node(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
@@ -294,7 +294,7 @@ fn nodes_that_earlier_tools_have_listed_get_agents() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn who_waits_for_lost_secrets_says_that_they_are_lost() {
+fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
     let mut grove = node("grove-node-2", &nats::server()).prepare();
     let listed = json!([{"id": "grove-node-1", "ip": "127.9.9.9", "metadata": {"instance": "x"}}]);
     fs::create_dir(grove.path("share")).unwrap();
@@ -305,10 +305,10 @@ fn who_waits_for_lost_secrets_says_that_they_are_lost() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// A program that asks for no lease writes back the list that it has read, and the tombstone comes back from a copy.
+/// A program that ignores the lease writes back an outdated node list, and the tombstone is restored from a copy.
 #[test]
 #[ignore = "slow: make test-full"]
-fn who_was_taken_out_and_is_listed_again_is_no_peer() {
+fn node_with_a_tombstone_is_not_a_peer_even_if_it_is_listed_again() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! Which address `auto` takes on hosts whose kernel has every kind of them; and that it stays.
+//! Address selection with `auto` on hosts that have many kinds of addresses. A registered address is kept.
 
 use std::process::Output;
 
@@ -7,7 +7,7 @@ use forest_tests::nats;
 use forest_tests::node::{Node, node};
 use serde_json::Value;
 
-/// A host and an agent on it that is not started.
+/// A host with a node that is configured but not started.
 struct Scene {
     lab: Lab,
     node: Node,
@@ -20,7 +20,7 @@ impl Scene {
         Self { lab, node }
     }
 
-    /// Each line is given to `ip` on the host.
+    /// Runs `ip` on the host once for each line of arguments.
     fn ip(&self, lines: &[&str]) {
         for line in lines {
             let words: Vec<_> = ["ip"].into_iter().chain(line.split_whitespace()).collect();
@@ -32,7 +32,7 @@ impl Scene {
         self.lab.run(1, &["sysctl", "-qw", setting]).unwrap();
     }
 
-    /// The address that `register --dry-run` would write, and what `check` says of it.
+    /// Returns the address that `register --dry-run` would write, and the explanation from `check`.
     fn taken(&self) -> (String, String) {
         let json = |output: Output| -> Value { serde_json::from_slice(&output.stdout).unwrap() };
         let planned = json(self.node.run(&["register", "--dry-run", "--json"]));
@@ -45,7 +45,7 @@ impl Scene {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn neither_flaws_nor_bridges_win_over_a_sound_address() {
+fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
     let scene = Scene::new();
     let own = scene.lab.address(1).to_string();
     assert_eq!(scene.taken().0, own);
@@ -54,7 +54,7 @@ fn neither_flaws_nor_bridges_win_over_a_sound_address() {
         "-6 address add 2001:db8:1::5/64 dev eth0 nodad preferred_lft 0",
         "address add 203.0.113.5/24 dev eth0 preferred_lft 0",
         "-6 address add fd5a:f0e5:8::1/64 dev eth0 nodad mngtmpaddr",
-        // A bridge of containers, and one end of a wire within the host.
+        // A container bridge and a veth pair, both internal to the host.
         "link add incusbr0 type bridge",
         "link add cilium_net type veth peer name cilium_host",
         "link set cilium_net up",
@@ -62,7 +62,7 @@ fn neither_flaws_nor_bridges_win_over_a_sound_address() {
         "link set incusbr0 up",
         "-6 address add 2001:db8:2::1/64 dev incusbr0 nodad",
         "-6 address add 2001:db8:3::1/64 dev cilium_net nodad",
-        // An interface of a real kind, whose cable leads nowhere.
+        // An interface of an eligible kind that has no carrier.
         "link add dead0 type veth peer name dead1",
         "link add link dead0 cable0 type macvlan",
         "link set dead0 up",
@@ -70,7 +70,7 @@ fn neither_flaws_nor_bridges_win_over_a_sound_address() {
         "-6 address add 2001:db8:4::1/64 dev cable0 nodad",
         "-6 address add fec0::15/64 dev eth0 nodad",
     ]);
-    // For minutes the kernel asks whether somebody else has it.
+    // Duplicate address detection now takes minutes, so the next address stays tentative.
     scene.set("net.ipv6.conf.eth0.dad_transmits=600");
     scene.ip(&["-6 address add 2001:db8:5::1/64 dev eth0"]);
 
@@ -93,7 +93,7 @@ fn neither_flaws_nor_bridges_win_over_a_sound_address() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_way_out_comes_first_and_a_bridge_may_be_it() {
+fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
     let scene = Scene::new();
     scene.ip(&[
         "address add 203.0.113.5/24 dev eth0",
@@ -124,7 +124,7 @@ fn the_way_out_comes_first_and_a_bridge_may_be_it() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_node_stays_where_it_is_known() {
+fn registered_address_is_kept_while_it_exists() {
     let scene = Scene::new();
     let own = scene.lab.address(1).to_string();
     assert!(scene.node.run(&["register"]).status.success());

@@ -8,10 +8,10 @@ use forest_tests::node::{agent_binary, node};
 use forest_tests::wait::until;
 use forest_tests::{nats, programs};
 
-/// As in a container: the first agent makes the id that counts instead.
+/// Containers often have no machine id. The first agent then generates a replacement.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn on_a_machine_without_an_id_an_agent_is_known_to_its_own_commands() {
+fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let (program, agent) = (grove.path("on-such-a-machine"), agent_binary().display().to_string());
     let text = format!(

@@ -1,4 +1,4 @@
-//! A file system that stops answering under the registry.
+//! The file system that holds the registry hangs.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use forest_tests::wait::{until, until_value};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn health_answers_while_the_registry_hangs_and_all_heals() {
+fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     let backing = tempfile::tempdir().unwrap();
     let mountpoint = tempfile::tempdir().unwrap();
     let fs_ = HangFs::mount(backing.path(), mountpoint.path()).unwrap();
@@ -23,7 +23,7 @@ fn health_answers_while_the_registry_hangs_and_all_heals() {
 
     fs_.hang();
     grove.until_reason("registry:entry", "registry_hung");
-    // Many polls later there is still one thread that hangs, and every endpoint answers.
+    // After many polls, only one thread is blocked and every endpoint still responds.
     let age = |seconds: u64| {
         until_value(
             "time goes by",
@@ -35,14 +35,14 @@ fn health_answers_while_the_registry_hangs_and_all_heals() {
     for path in ["/health", "/livez", "/readyz", "/events"] {
         grove.until_code(path, 200);
     }
-    // Had each poll left one, there were a dozen; some come and go with what is done at the same time.
+    // One leaked thread per poll would add about a dozen. The margin allows for short-lived threads.
     until_value("threads do not pile up", || process::threads(grove.agent_pid()), |now| *now <= before + 5);
     assert_eq!(grove.engine_pid(), engine);
 
     fs_.resume();
     grove.until_pass();
     fs::remove_file(backing.path().join("registry.json")).ok();
-    // It also ends while the file system hangs.
+    // The agent can also stop while the file system hangs.
     fs_.hang();
     grove.until_reason("registry:entry", "registry_hung");
     assert_eq!(grove.stop(), Some(0));

@@ -43,7 +43,7 @@ impl Given {
     }
 }
 
-/// Runs `job` in a thread of that name, and returns once it waits for the file system.
+/// Runs `job` in a thread called `name`, and returns once the thread is blocked on the file system.
 fn hanging<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let thread = thread::Builder::new().name(name.to_owned()).spawn(job).unwrap();
     let begun = Instant::now();
@@ -54,7 +54,7 @@ fn hanging<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'stat
     thread
 }
 
-/// Does a thread named `name`, one of those below `tasks`, wait for an answer from FUSE?
+/// Returns whether a thread called `name` in the `/proc` directory `tasks` is waiting for a FUSE response.
 fn waits(tasks: &str, name: &str) -> bool {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     fs::read_dir(tasks).unwrap().flatten().any(|task| {
@@ -65,7 +65,7 @@ fn waits(tasks: &str, name: &str) -> bool {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn files_go_round() {
+fn file_operations_pass_through_to_the_backing_directory() {
     let given = Given::a_mirror();
     let content: Vec<u8> = (0..300_000_u32).flat_map(u32::to_le_bytes).collect();
     let mut file = File::create_new(given.front("a")).unwrap();
@@ -90,7 +90,7 @@ fn files_go_round() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn directories_and_renames_go_round() {
+fn directory_operations_and_renames_pass_through() {
     let given = Given::a_mirror();
     fs::create_dir(given.front("d")).unwrap();
     for n in 0..500 {
@@ -115,7 +115,7 @@ fn directories_and_renames_go_round() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 #[expect(clippy::disallowed_methods, reason = "whether the file system locks is what is tested")]
-fn flock_excludes() {
+fn flock_is_exclusive() {
     let given = Given::a_mirror();
     let open = || File::options().create(true).truncate(false).write(true).open(given.front("lock")).unwrap();
     let (first, second) = (open(), open());
@@ -123,7 +123,7 @@ fn flock_excludes() {
     let refused = rustix::fs::flock(&second, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     assert_eq!(refused.unwrap_err(), Errno::WOULDBLOCK);
     drop(first);
-    // A child that another test is just starting has a copy of the first's descriptor until its exec.
+    // A child that another test is spawning holds a copy of the first descriptor until it calls exec.
     let begun = Instant::now();
     while let Err(err) = rustix::fs::flock(&second, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         assert!(err == Errno::WOULDBLOCK && begun.elapsed() < LONG, "{err}");
@@ -133,7 +133,7 @@ fn flock_excludes() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_read_hangs_until_resumed_also_in_an_open_file() {
+fn reads_hang_until_resumed_even_on_an_open_file() {
     let given = Given::a_mirror();
     fs::write(given.front("a"), "content").unwrap();
     let mut open = File::open(given.front("a")).unwrap();
@@ -156,7 +156,7 @@ fn a_read_hangs_until_resumed_also_in_an_open_file() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn whoever_waits_can_be_killed() {
+fn blocked_process_can_be_killed() {
     let given = Given::a_mirror();
     given.fs.hang();
     let mut child = Command::new("ls").arg(given.fs.path()).spawn().unwrap();
@@ -171,7 +171,7 @@ fn whoever_waits_can_be_killed() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_dead_share_answers_every_request_with_its_errno() {
+fn failing_share_returns_the_configured_errno_for_every_request() {
     let given = Given::a_mirror();
     fs::write(given.front("a"), "content").unwrap();
     let mut open = File::open(given.front("a")).unwrap();
@@ -190,7 +190,7 @@ fn a_dead_share_answers_every_request_with_its_errno() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn dropped_while_it_hangs_it_lets_go_and_is_unmounted() {
+fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
     let given = Given::a_mirror();
     fs::write(given.front("a"), "content").unwrap();
     let path = given.front("a");
@@ -207,7 +207,7 @@ fn dropped_while_it_hangs_it_lets_go_and_is_unmounted() {
 /// The lease's name begins with a dot.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_registry_on_a_share_without_dot_names_says_so() {
+fn registry_update_reports_a_share_that_rejects_dot_files() {
     let given = Given::a_mirror();
     let register = || {
         let door = FsDoor::open(given.fs.path(), None).unwrap();

@@ -1,4 +1,4 @@
-//! Three hosts with IPv6 alone, the standard ports, and a plug that is pulled.
+//! A network partition among three IPv6-only hosts that use the standard ports.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use forest_tests::nats;
 use forest_tests::node::{Node, node};
 use forest_tests::wait::{until, until_value};
 
-/// What a node's `peers:reachable` says of each peer that it cannot reach.
+/// Returns the sorted ids of the peers that the node's `peers:reachable` check reports as unreachable.
 fn unreachable(node: &Node) -> Vec<String> {
     let check = node.check("peers:reachable");
     let peers = check["peers"].as_array().cloned().unwrap_or_default();
@@ -19,7 +19,7 @@ fn unreachable(node: &Node) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_host_that_is_cut_off_is_named_by_the_others_and_names_them() {
+fn partition_is_reported_on_both_sides_and_heals() {
     let lab = Lab::new(3).unwrap();
     let share = tempfile::tempdir().unwrap();
     let server = nats::server();
@@ -28,7 +28,7 @@ fn a_host_that_is_cut_off_is_named_by_the_others_and_names_them() {
             node(&format!("grove-node-{n}"), &server)
                 .host(&lab.host(n), lab.address(n))
                 .registry(share.path().join("registry.json"))
-                // The default, which the promise is about.
+                // The documented detection time applies to the default poll interval.
                 .poll_interval("5s")
                 .start()
         })
@@ -39,7 +39,7 @@ fn a_host_that_is_cut_off_is_named_by_the_others_and_names_them() {
             || node.health(),
             |health| {
                 let count = |key: &str| health["checks"][key][0]["observedValue"].clone();
-                // Two nodes and their witness are three as well.
+                // The peer count is needed because two nodes and a witness also form a meta group of three.
                 health["status"] == "pass" && count("nats:jetstream") == 3 && count("peers:reachable") == 2
             },
         );
@@ -56,7 +56,7 @@ fn a_host_that_is_cut_off_is_named_by_the_others_and_names_them() {
             |(names, status)| names == silent && status == "warn",
         );
     }
-    // Ten seconds are the promise; the rest is for a machine that is busy with other tests.
+    // The documented detection time is ten seconds. The margin allows for load from other tests.
     println!("all three named who is away {:.1?} after the cut", cut.elapsed());
     assert!(cut.elapsed() < Duration::from_secs(100), "{:?}", cut.elapsed());
 

@@ -1,4 +1,4 @@
-//! The servers run as a user of their own, who is given what an earlier life of theirs, as root, left.
+//! The servers run as a service user, who is given ownership of the files that earlier runs as root left behind.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -12,10 +12,10 @@ use rustix::process::Signal;
 
 use crate::common::streams::{MESSAGES, compressed, messages};
 
-/// Whoever that is, every machine has him.
+/// The uid of `nobody`, which exists on every machine.
 const NOBODY: u32 = 65534;
 
-/// User and effective capabilities of a process.
+/// Returns the effective uid and capabilities of a process.
 fn rights(pid: u32) -> Option<(u32, u64)> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).unwrap().trim();
@@ -32,7 +32,7 @@ fn all_of(dir: &Path, uid: u32) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn an_engine_of_root_goes_on_and_the_next_one_is_the_users_with_its_whole_store() {
+fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
     let mut grove = node("grove-node-1", "/nowhere".as_ref()).prepare();
     let server = grove.path("nats-server");
     programs::copy(&nats::server(), &server);
@@ -51,7 +51,7 @@ fn an_engine_of_root_goes_on_and_the_next_one_is_the_users_with_its_whole_store(
     fs::write(&config, text.replace("engine:\n", "engine:\n  user: nobody\n")).unwrap();
     fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o700)).unwrap();
     grove.start();
-    // The way there is closed: said before anybody ends the engine for one that could not start.
+    // The user cannot enter the directory. This is reported before a restart would stop the working engine.
     let check = grove.until_reason("engine:process", "engine_user");
     assert!(check["output"].as_str().unwrap().contains("nobody cannot enter"), "{check}");
     fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o711)).unwrap();
@@ -76,7 +76,7 @@ fn an_engine_of_root_goes_on_and_the_next_one_is_the_users_with_its_whole_store(
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_user_that_is_not_there_is_named_and_the_agent_stays() {
+fn unknown_service_user_is_reported_and_the_agent_keeps_running() {
     let grove = node("grove-node-1", &nats::server()).prepare();
     let config = grove.path("agent.yaml");
     let text = fs::read_to_string(&config).unwrap().replace("engine:\n", "engine:\n  user: nobody-here\n");

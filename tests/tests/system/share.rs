@@ -1,4 +1,4 @@
-//! The share step against the real kernel: its answers, and a file system that hangs.
+//! Tests the share step against the real kernel, including mount errors and a hung file system.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -66,7 +66,7 @@ impl Given {
     }
 }
 
-/// Looks until it is well again.
+/// Checks the share until it is healthy again.
 async fn recovered(step: &ShareStep) -> Look {
     let look = async {
         loop {
@@ -92,7 +92,7 @@ fn threads_named(name: &str) -> usize {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn the_kernels_own_answer_to_mount_is_told_apart() {
+async fn kernel_mount_errors_map_to_distinct_reasons() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let given = Given::a_share_at("127.0.0.1", server.local_addr().unwrap().port());
     let Fault { reason, message, .. } = given.step().act().await.unwrap_err();
@@ -106,7 +106,7 @@ async fn the_kernels_own_answer_to_mount_is_told_apart() {
                 "{message}"
             );
         }
-        // With cifs, the kernel finds a server that speaks no SMB, or gives up waiting for it.
+        // With CIFS support, the kernel either finds that the server does not speak SMB or times out.
         Reason::ShareUnreachable | Reason::ShareMountFailed | Reason::ShareHung => {
             assert!(may_mount && has_cifs(), "{message}");
         }
@@ -120,7 +120,7 @@ async fn the_kernels_own_answer_to_mount_is_told_apart() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn a_refused_port_and_an_unknown_name_are_told_and_nothing_is_made() {
+async fn refused_port_and_unresolvable_host_are_reported_without_creating_the_mountpoint() {
     let nobodys = ports::claim();
     let port = nobodys.number;
     let given = Given::a_share_at("127.0.0.1", port);
@@ -137,7 +137,7 @@ async fn a_refused_port_and_an_unknown_name_are_told_and_nothing_is_made() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn whatever_is_mounted_there_is_the_share() {
+async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
     let given = Given::a_share_at("forest.invalid", 445);
     let step = given.step();
     let mirror = given.mirror();
@@ -155,7 +155,7 @@ async fn whatever_is_mounted_there_is_the_share() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn of_stacked_mounts_the_upper_one_is_opened() {
+async fn topmost_of_stacked_mounts_is_used() {
     let given = Given::a_share_at("forest.invalid", 445);
     let _lower = given.mirror();
     let lower = given.step().look().await.unwrap().mount.id;
@@ -170,7 +170,7 @@ async fn of_stacked_mounts_the_upper_one_is_opened() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn a_hanging_share_costs_one_thread_and_recovers() {
+async fn hung_share_does_not_leak_threads_and_recovers() {
     let given = Given::a_share_at("forest.invalid", 445);
     let mirror = given.mirror();
     let step = given.step();
@@ -186,7 +186,7 @@ async fn a_hanging_share_costs_one_thread_and_recovers() {
     }
     assert_eq!(step.open(Path::new("")).await.unwrap_err().reason, Reason::ShareHung);
     assert!(begun.elapsed() < LONG, "only the first look waits for its deadline");
-    // Each step of the tests in this process has one; a thread a look would make fifty.
+    // Each test in this process has one such thread per step. One thread per check would add 50.
     assert!(threads_named("share-look") < 20);
 
     mirror.resume();
@@ -195,7 +195,7 @@ async fn a_hanging_share_costs_one_thread_and_recovers() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn a_share_that_answers_with_errors_is_dead_and_a_foreign_one_is_left_alone() {
+async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() {
     let given = Given::a_share_at("forest.invalid", 445);
     let mirror = given.mirror();
     let step = given.step();

@@ -1,4 +1,4 @@
-//! `morpheus plant ssh`: machines that somebody has become nodes, by a real sshd, and are given back.
+//! `morpheus plant ssh` turns existing machines into nodes through a real sshd, and teardown releases them.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use crate::common::ssh::{comes_to, is_given_back, plant, registry, run, with_a_s
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn machines_become_a_forest_and_are_given_back() {
+fn existing_machines_are_planted_grown_shrunk_and_released() {
     let mut machines = with_a_share(4);
     let planted =
         plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes").exits(0).json();

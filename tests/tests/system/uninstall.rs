@@ -1,4 +1,4 @@
-//! `forest-agent install` and `uninstall`, on a machine of their own.
+//! Runs `forest-agent install` and `uninstall` on a simulated machine.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_machine_forgets_that_it_was_a_node_and_the_data_goes_when_it_is_said() {
+fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     let machines = Machines::new(1);
     let run = |line: &str| -> Said { machines.run(1, line) };
     copy(&agent(), &machines.disk(1, "usr-local-bin/forest-agent"));
@@ -50,7 +50,7 @@ fn a_machine_forgets_that_it_was_a_node_and_the_data_goes_when_it_is_said() {
     let store = machines.disk(1, "var-lib/nimsforest/jetstream/jetstream");
     assert!(store.exists(), "its data is kept");
 
-    // Once more there is nothing to do; and it can come back.
+    // A second uninstall has nothing to do, and the node can be started again.
     let told = run("forest-agent uninstall --json").exits(0).json();
     assert_eq!(told["removed"], serde_json::json!([]), "{told:#}");
     let _ =
@@ -65,7 +65,7 @@ fn a_machine_forgets_that_it_was_a_node_and_the_data_goes_when_it_is_said() {
     let _ = run("rm /tmp/a.yaml; kill $(cat /var/lib/forest-agent/agent.lock)").exits(0);
     let _ = run("while pgrep forest-agent; do sleep 0.1; done").exits(0);
     let _ = run(up).exits(0);
-    // An engine that was left alone ends too.
+    // Uninstall also stops an orphaned engine.
     let _ = run("rm /run/units/forest-agent.wanted; kill -KILL $(cat /run/units/forest-agent)").exits(0);
     let _ = run("forest-agent uninstall --data").exits(0);
     assert_eq!((left(), names(&machines.disk(1, "var-lib"))), (String::new(), Vec::new()));

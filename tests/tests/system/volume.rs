@@ -1,4 +1,4 @@
-//! A store on a volume of its own, which is not always there.
+//! A store on a separate volume that is sometimes not mounted.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use crate::common::streams::{furnish, message_count};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nothing_is_started_below_the_mountpoint_of_an_absent_volume() {
+fn engine_is_not_started_while_its_volume_is_unmounted() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     let data = grove.path("jetstream");
@@ -34,7 +34,7 @@ fn nothing_is_started_below_the_mountpoint_of_an_absent_volume() {
     grove.until_pass();
     assert_eq!(message_count(&grove, "ORDERS"), 1);
 
-    // It goes away below a server that runs, which then ends: no other is started in its place.
+    // The volume is unmounted under a running server. When that server exits, no new one is started.
     let engine = grove.engine_pid();
     volume.unmount().unwrap();
     process::signal(engine, Signal::KILL);
@@ -49,16 +49,17 @@ fn nothing_is_started_below_the_mountpoint_of_an_absent_volume() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_store_of_agents_of_before_is_adopted_and_missed() {
+fn store_without_identity_files_is_adopted_and_its_absence_is_detected() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let volume = Volume::new(&grove.path("jetstream")).unwrap();
     let files = ["jetstream/forest-store.json", "state/store.json"].map(|name| grove.path(name));
     grove.start();
-    // Later than it passes: it founds beside its witness. Only members are known to have had a store.
+    // The node becomes a member only after it is healthy, because it first bootstraps with its witness. Only members
+    // are known to have had a store.
     let cluster = grove.path("state/cluster.json");
     let member = || fs::read_to_string(&cluster).is_ok_and(|text| text.contains("\"member\""));
     until("the founder is a member", || member().then_some(()));
-    // They know nothing of these, beside a server that runs too.
+    // Simulate an older agent, which did not write these files. They are created even while the server runs.
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     until("the store is marked", || files.iter().all(|file| file.exists()).then_some(()));
     assert_eq!(grove.stop(), Some(0));

@@ -1,4 +1,4 @@
-//! Many writers at both doors of one directory: the laptop's and the nodes'.
+//! Runs many concurrent writers on one registry through both backends: WebDAV (the CLI) and the file system (nodes).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,13 +13,13 @@ use forest_tests::apache::{Apache, Setup};
 use crate::bench::{Bench, mark, marked};
 use crate::webdav_common::dav::Dav;
 
-/// So that the readers leave the processor to the writers.
+/// Delay between reads, so that the readers leave CPU time for the writers.
 const BETWEEN_READS: Duration = Duration::from_millis(3);
 
-/// The limits are hang detectors here.
+/// Returns registry timeouts that are so generous that only a hang reaches them.
 fn patient() -> Limits {
     let long = Duration::from_secs(600);
-    // Waiters look more often than they would in earnest: the test is to be short.
+    // Waiting writers retry more often than in production, to keep the test short.
     Limits { give_up: long, queue_wait: long, retry_max: Duration::from_millis(100), ..Limits::default() }
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
                 SystemClock.sleep(BETWEEN_READS);
             }
         });
-        // A GET may be torn, and is read again.
+        // A GET may return a torn file, in which case the read is retried.
         scope.spawn(|| {
             let door = apache.door(&bench.path());
             while !done.load(Ordering::SeqCst) {
@@ -60,7 +60,7 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
         let writers: Vec<_> = (0..writers)
             .flat_map(|n| {
                 [
-                    // A client of its own, as another laptop has.
+                    // Each writer has its own HTTP client, as a separate CLI host would.
                     scope.spawn(move || write(Box::new(apache.door(&bench.path())), format!("dav{n}"))),
                     scope.spawn(move || write(file_door(), format!("file{n}"))),
                 ]

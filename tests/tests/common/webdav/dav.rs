@@ -1,4 +1,4 @@
-//! A directory on a real server, for the suites, and HTTP with a fault in it.
+//! A fixture that runs the registry test suites on a real WebDAV server, with HTTP fault injection.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::bench::Bench;
 use crate::faulty::{Fault, Faulty, FaultyDoor};
 
-/// A directory of its own on `apache`.
+/// A private directory on an Apache server.
 pub(crate) struct Dav<'a> {
     apache: &'a Apache,
     client: Arc<Client>,
@@ -25,7 +25,7 @@ impl<'a> Dav<'a> {
         Self { apache, client: Arc::clone(client), dir }
     }
 
-    /// The path of the registry below the server's directory.
+    /// Returns the registry's path relative to the server's root.
     pub(crate) fn path(&self) -> String {
         format!("{}/registry.json", self.dir.path().file_name().unwrap().to_str().unwrap())
     }
@@ -40,12 +40,12 @@ impl Bench for Dav<'_> {
         self.over(Arc::clone(&self.client))
     }
 
-    /// The nodes' door.
+    /// Returns the file system backend, which nodes use.
     fn other(&self) -> Box<dyn Door> {
         Box::new(FsDoor::open(&self.dir(), None).unwrap())
     }
 
-    /// The fault strikes a request, of which a call may make several.
+    /// Injects the fault into one HTTP request. A backend call may make several requests.
     fn faulty<'a>(&'a self, at: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
         let http = Arc::new(FaultyHttp {
             inner: Arc::clone(&self.client),
@@ -83,7 +83,7 @@ impl Faulty for FaultyDav<'_> {
     }
 }
 
-/// HTTP in which one request meets a fault.
+/// An HTTP client that injects a fault into one request.
 struct FaultyHttp {
     inner: Arc<Client>,
     at: usize,
@@ -96,7 +96,7 @@ struct FaultyHttp {
 impl Http for FaultyHttp {
     fn send(&self, request: Request) -> Result<Answer, HttpError> {
         let status = |status| Ok(Answer { status, ..Answer::default() });
-        // No effect, and no hope: what a dead process still tries.
+        // Simulates a dead process: its requests have no effect and fail permanently.
         let dead = || status(400);
         let lost = || Err(HttpError::Lost("injected".to_owned()));
         if self.dead.load(Ordering::SeqCst) {
@@ -122,7 +122,7 @@ impl Http for FaultyHttp {
     }
 }
 
-/// The kind of call that a request belongs to.
+/// Returns the backend operation that a request belongs to.
 fn op(request: &Request) -> Op {
     let header =
         |name: &str| request.headers.iter().find(|(found, _)| *found == name).map(|(_, text)| &**text);

@@ -8,7 +8,7 @@ use forest_tests::node::built;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A laptop whose configuration names the registry at `path` of `apache`.
+/// A CLI host whose config points to a registry on a WebDAV server.
 pub(crate) struct Laptop {
     pub(crate) home: TempDir,
     pub(crate) certificate: Option<std::path::PathBuf>,
@@ -41,7 +41,7 @@ impl Laptop {
         (output.status.code(), json)
     }
 
-    /// The reason of a refusal.
+    /// Runs `list`, asserts that it fails, and returns the reason code.
     pub(crate) fn refused(&self, password: &str) -> String {
         let (code, json) = self.says(password, &["list"]);
         assert_eq!(code, Some(1), "{json}");

@@ -1,4 +1,4 @@
-//! The stand-in's application does to JetStream what the real one was measured to do.
+//! Checks that the fake NimsForest uses JetStream in the way that was measured for the real one.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use super::nimsforest::{stand_in, start};
 use super::stand_in::says;
 use super::*;
 
-/// JetStream of whatever server runs in `place`.
+/// Connects to JetStream on the server that currently runs in `place`.
 async fn jetstream(place: &Place) -> Context {
     let seen = until(&mut probe(), &place.target(None), |seen| seen.varz.is_ok()).await;
     let at = place.at(seen.varz.unwrap().port);
@@ -30,7 +30,7 @@ async fn consumers(jetstream: &Context, stream: &str) -> Vec<String> {
     serde_json::from_value(names["consumers"].clone()).unwrap()
 }
 
-/// Sends as NimsForest's own sources do: JSON around base64; here of `{"data":7}`.
+/// Publishes `{"data":7}` in the format of NimsForest's sources: base64 inside a JSON envelope.
 async fn send(jetstream: &Context, subject: &'static str) {
     let message = json!({ "subject": subject, "data": "eyJkYXRhIjo3fQ==" }).to_string();
     jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
@@ -49,7 +49,7 @@ async fn reaches_soil(place: &Place) {
 }
 
 async fn operational(place: &Place) -> Running {
-    // What an earlier one said there does not count.
+    // Clear the log so that the output of a previous run cannot match.
     write(&place.path("log"), "");
     let mut running = start(place, &[]);
     says(&mut running, "fully operational").await;
@@ -58,7 +58,7 @@ async fn operational(place: &Place) -> Running {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn its_streams_and_consumers_are_the_real_ones() {
+async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
     let place = Place::new();
     let _running = operational(&place).await;
     let jetstream = jetstream(&place).await;
@@ -96,20 +96,20 @@ async fn its_streams_and_consumers_are_the_real_ones() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn its_own_observers_end_every_later_start_until_they_are_deleted() {
+async fn leftover_observer_consumers_fail_every_restart_until_deleted() {
     let place = Place::new();
     for signal in [Signal::TERM, Signal::KILL] {
         let mut running = operational(&place).await;
         running.signal(signal);
         running.ended().await;
-        // Killed, it is gone a moment before the server inside, which has its port until then.
+        // After SIGKILL, the inner server keeps its port briefly after the fake has exited.
         until(&mut probe(), &place.target(None), |seen| seen.varz.is_err()).await;
         for _ in 0..2 {
             let mut again = start(&place, &[]);
             let fault = fault_of(EngineKind::Nimsforest, &mut again).await;
             assert!(fault.message.contains("filtered consumer not unique on workqueue stream"), "{fault}");
         }
-        // A plain server in its place, and what is sent meanwhile waits.
+        // Start a standby server on the same store to delete the consumers.
         let _plain = plain(&place).await;
         let jetstream = jetstream(&place).await;
         for name in consumers(&jetstream, "RIVER").await {
@@ -122,7 +122,7 @@ async fn its_own_observers_end_every_later_start_until_they_are_deleted() {
     assert_eq!(record(&place).overlaps(), [""; 0]);
 }
 
-/// A nats-server of the same version on the same store.
+/// Starts a standby nats-server of the same version on the same store.
 async fn plain(place: &Place) -> Running {
     let config = format!(
         "server_name: grove-node-1\nlisten: \"{}:-1\"\nhttp: \"{}\"\njetstream {{ store_dir: {:?} }}\n",
@@ -137,7 +137,7 @@ async fn plain(place: &Place) -> Running {
     running
 }
 
-/// What is answered to a POST.
+/// Sends a POST request and returns the raw response.
 fn post(at: SocketAddr, path: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(at).unwrap();
     write!(stream, "POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
@@ -148,7 +148,7 @@ fn post(at: SocketAddr, path: &str, body: &str) -> String {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn what_forest_yaml_configures_runs_or_is_left_out_with_a_warning() {
+async fn forest_yaml_components_run_or_are_skipped_with_a_warning() {
     let place = Place::new();
     let text = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order } }\n\
                 trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
@@ -172,7 +172,7 @@ async fn what_forest_yaml_configures_runs_or_is_left_out_with_a_warning() {
     running.signal(Signal::TERM);
     running.ended().await;
 
-    // Only the configured tree's observer is left.
+    // Delete all observers except the one of the configured tree.
     let plain = plain(&place).await;
     let jetstream = jetstream(&place).await;
     for name in consumers(&jetstream, "RIVER").await {

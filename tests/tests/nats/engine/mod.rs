@@ -1,4 +1,4 @@
-//! The agent's engine module against real nats-servers and the stand-in NimsForest.
+//! Tests the agent's engine module against real nats-servers and the fake NimsForest.
 
 mod application;
 mod nats_server;
@@ -58,7 +58,7 @@ fn probe() -> Probe {
     Probe::new(Duration::from_secs(5)).unwrap()
 }
 
-/// Looks until the observation is as `wanted`, and returns it.
+/// Probes until the result satisfies `wanted`, and returns that result.
 async fn until(
     probe: &mut Probe,
     target: &Target,
@@ -75,7 +75,7 @@ async fn until(
     }
 }
 
-/// What the agent makes of the end of `running`.
+/// Waits for `running` to exit and returns the agent's diagnosis.
 async fn fault_of(kind: EngineKind, running: &mut Running) -> Fault {
     let exit = running.ended().await;
     let lines = running.lines();

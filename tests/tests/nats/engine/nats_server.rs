@@ -1,4 +1,4 @@
-//! Every nats-server there is: configuration, probing, and what it says when it cannot start.
+//! Tests config generation, probing and the diagnosis of startup failures against a real nats-server.
 
 use std::ffi::OsStr;
 use std::net::TcpListener;
@@ -41,7 +41,7 @@ fn start(server: &Path, place: &Place) -> Running {
     Running::start(&command(server, &config, &place.store()), &place.path("log")).unwrap()
 }
 
-/// Starts it with a configuration that the agent would not write.
+/// Starts the server with a handwritten config.
 fn start_with(server: &Path, place: &Place, config: &str) -> Running {
     let path = place.path("other.conf");
     write(&path, config);
@@ -54,7 +54,7 @@ fn well(seen: &EngineObservation) -> bool {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn runs_on_the_written_configuration_and_passes_both_checks() {
+async fn server_passes_both_checks_with_the_generated_config() {
     let server = server();
     let place = Place::new();
     let target = place.target(Some(place.at(CLIENT)));
@@ -71,7 +71,7 @@ async fn runs_on_the_written_configuration_and_passes_both_checks() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_directory_of_any_name_is_its_store_and_nothing_else() {
+async fn store_path_with_special_characters_cannot_inject_config() {
     let server = server();
     let place = Place::new();
     let odd = OsStr::from_bytes(b"a\"b\\c\nhttp: 1 } $HOME #'\xc3\xa9\xff\t");
@@ -86,7 +86,7 @@ async fn a_directory_of_any_name_is_its_store_and_nothing_else() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn no_path_makes_a_configuration_that_is_refused() {
+async fn config_is_valid_for_random_store_paths() {
     let server = server();
     let place = Place::new();
     for _ in 0..24 {
@@ -99,7 +99,7 @@ async fn no_path_makes_a_configuration_that_is_refused() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_bad_configuration_is_refused_with_its_own_words() {
+async fn invalid_config_is_reported_with_the_server_error_message() {
     let server = server();
     let place = Place::new();
     let path = place.path("bad.conf");
@@ -114,7 +114,7 @@ async fn a_bad_configuration_is_refused_with_its_own_words() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn the_probe_finds_a_restarted_server_again() {
+async fn probe_reconnects_to_a_restarted_server() {
     let server = server();
     let place = Place::new();
     let target = place.target(Some(place.at(CLIENT)));
@@ -131,7 +131,7 @@ async fn the_probe_finds_a_restarted_server_again() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_frozen_server_is_noticed_and_found_again() {
+async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
     let server = server();
     let place = Place::new();
     let target = place.target(Some(place.at(CLIENT)));
@@ -147,7 +147,7 @@ async fn a_frozen_server_is_noticed_and_found_again() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn another_server_is_not_taken_for_ours() {
+async fn server_with_another_name_is_reported_as_wrong_server() {
     let server = server();
     let place = Place::new();
     let _running = start(&server, &place);
@@ -161,7 +161,7 @@ async fn another_server_is_not_taken_for_ours() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn without_jetstream_or_a_leader_the_check_says_which() {
+async fn jetstream_check_distinguishes_disabled_from_leaderless() {
     let server = server();
     for (extra, reason) in
         [(String::new(), Reason::JetstreamDisabled), (clustered_with_nobody(), Reason::JetstreamNoLeader)]
@@ -193,7 +193,7 @@ fn clustered_with_nobody() -> String {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_taken_port_is_told_with_its_holder() {
+async fn port_conflict_is_diagnosed_with_the_owning_process() {
     let server = server();
     for port in [CLIENT, MONITOR] {
         let place = Place::new();
@@ -212,7 +212,7 @@ async fn a_taken_port_is_told_with_its_holder() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_store_that_cannot_be_used_is_told() {
+async fn unusable_store_directory_is_diagnosed() {
     let server = server();
     let place = Place::new();
     write(&place.path("file"), "");
@@ -226,7 +226,7 @@ async fn a_store_that_cannot_be_used_is_told() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_foreign_address_is_told() {
+async fn non_local_listen_address_is_diagnosed() {
     let server = server();
     let place = Place::new();
     let mut running = start_with(&server, &place, "listen: \"192.0.2.1:24222\"\n");
@@ -236,10 +236,10 @@ async fn a_foreign_address_is_told() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_lame_duck_told_too_early_is_told_again() {
+async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     let place = Place::new();
     let (program, log) = (place.path("starts"), place.path("log"));
-    // As a server that still starts: the signal is taken, and forgotten.
+    // The script ignores the first two signals, like a server that is still starting.
     let body = "told=0\ntrap 'told=$((told + 1)); [ $told = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
                 echo starting\nwhile :; do sleep 0.05; done\n";
     forest_tests::programs::script(&program, &format!("#!/bin/sh\n{body}"));
@@ -252,7 +252,7 @@ async fn a_lame_duck_told_too_early_is_told_again() {
     starts.ended().await;
     let server = server();
     let mut running = start(&server, &place);
-    // By itself it lets clients go one after the other, for half a minute.
+    // Left alone, a server in lame duck mode would disconnect its clients one by one over 30 seconds.
     until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
     let clients = [(); 20].map(|()| std::net::TcpStream::connect(place.at(CLIENT)).unwrap());
     let retired = tokio::time::timeout(Duration::from_secs(15), retire(running.pid(), &log)).await;
@@ -261,10 +261,10 @@ async fn a_lame_duck_told_too_early_is_told_again() {
     drop(clients);
 }
 
-/// A server unpacks a large stream for minutes before it answers.
+/// A server can take minutes to unpack a large stream before it responds.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn an_answer_is_waited_for_as_long_as_the_caller_says() {
+async fn request_waits_for_the_full_timeout_given_by_the_caller() {
     let place = Place::new();
     let mut running = start(&server(), &place);
     until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
@@ -281,16 +281,16 @@ async fn an_answer_is_waited_for_as_long_as_the_caller_says() {
     running.ended().await;
 }
 
-/// As the subject for the chunks of a restore, where the stream comes to lie at another server.
+/// This happens with the chunk subject of a restore when the stream is placed on another server.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_subject_that_is_named_before_it_is_heard_gets_its_message_once() {
+async fn request_is_delivered_once_when_the_subscriber_appears_late() {
     let place = Place::new();
     let mut running = start(&server(), &place);
     until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
     let api = Api::connect(place.at(CLIENT), HANG).await.unwrap();
     let listens_late = async {
-        // On the same connection, and so after the first try.
+        // This request uses the same connection, so it arrives after the first attempt.
         let unheard = api.request("late", "".into(), HANG).await.unwrap_err();
         assert!(unheard.why.contains("no responders"), "{unheard}");
         let mut chunks = api.client().subscribe("late").await.unwrap();

@@ -1,4 +1,4 @@
-//! NimsForest as the agent starts, views and probes it, played by the stand-in.
+//! Tests how the agent starts, probes and diagnoses NimsForest, using the fake NimsForest.
 
 use forest_agent::testing::child::Command;
 use forest_agent::testing::engine::nimsforest::{Paths, command};
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::*;
 
-/// A stand-in's command in `place`, as the agent makes it, with further variables of the stand-in.
+/// Returns the command that the agent would use to start the fake in `place`, with additional environment `variables`.
 pub(super) fn stand_in(place: &Place, variables: &[(&str, &str)]) -> Command {
     write(&place.path("node-info.json"), r#"{"forest_id":"grove","node_id":"grove-node-1"}"#);
     let mut command = command(Paths {
@@ -24,7 +24,7 @@ pub(super) fn stand_in(place: &Place, variables: &[(&str, &str)]) -> Command {
     command.env.extend(ports.map(|(name, port)| (name.into(), port.to_string().into())));
     command.env.push(("STAND_IN_ADDRESS".into(), ip.into()));
     command.env.push(("STAND_IN_NATS_SERVER".into(), nats::oldest_supported().into()));
-    // The real one's ten seconds are no time for a loaded machine.
+    // The real NimsForest's timeout of ten seconds is too short under load.
     command.env.push(("STAND_IN_TIMEOUT".into(), "60000".into()));
     command.env.extend(variables.iter().map(|(name, value)| (name.into(), value.into())));
     command
@@ -36,7 +36,7 @@ pub(super) fn start(place: &Place, variables: &[(&str, &str)]) -> Running {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_lone_node_runs_and_its_random_client_port_is_found() {
+async fn single_node_starts_and_probe_finds_its_random_client_port() {
     let place = Place::new();
     let mut running = start(&place, &[]);
     let well = |seen: &EngineObservation| {
@@ -48,7 +48,7 @@ async fn a_lone_node_runs_and_its_random_client_port_is_found() {
     assert_eq!(running.ended().await.code, Some(0));
 }
 
-/// One whose /varz says port 0 for as long as it runs: it was asked too soon.
+/// Starts a fake whose `/varz` permanently reports port 0, because it was queried before the client port was bound.
 fn asked_too_soon() -> (Place, Running) {
     let begun = Instant::now();
     loop {
@@ -68,7 +68,7 @@ fn asked_too_soon() -> (Place, Running) {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn its_client_port_is_found_whoever_asked_before_there_was_one() {
+async fn probe_finds_the_client_port_when_varz_reports_port_0() {
     let (place, running) = asked_too_soon();
     let mut probe = probe();
     probe.looks_at(Some(running.pid()));
@@ -109,7 +109,7 @@ async fn a_missing_node_info_is_diagnosed() {
 async fn a_taken_monitoring_port_is_diagnosed() {
     let place = Place::new();
     let _socket = std::net::TcpListener::bind(place.at(MONITOR)).unwrap();
-    // It waits for its server, which has given up.
+    // The fake waits for its inner server, which has already failed, so shorten the timeout.
     let mut running = start(&place, &[("STAND_IN_TIMEOUT", "1000")]);
     let fault = fault_of(EngineKind::Nimsforest, &mut running).await;
     assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");

@@ -1,4 +1,4 @@
-//! The stand-in NimsForest behaves as the real one was measured to.
+//! Checks that the fake NimsForest behaves in the way that was measured for the real one.
 
 use rustix::process::Signal;
 
@@ -14,7 +14,7 @@ pub(super) fn registry(place: &Place, ips: &[String]) {
 pub(super) async fn says(running: &mut Running, part: &str) {
     let begun = Instant::now();
     loop {
-        // Asked first: what it says last, it says before it ends.
+        // Check liveness before reading the log, so that the last lines before an exit are not missed.
         let runs = running.runs();
         if running.lines().iter().any(|line| line.contains(part)) {
             return;
@@ -27,7 +27,7 @@ pub(super) async fn says(running: &mut Running, part: &str) {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn of_two_that_list_each_other_one_ends_beside_the_others_consumer() {
+async fn one_of_two_clustered_fakes_exits_with_a_consumer_conflict() {
     let places = [Place::new(), Place::new()];
     let ips = [places[0].ip.to_string(), places[1].ip.to_string()];
     let mut nodes = Vec::new();
@@ -48,15 +48,16 @@ async fn of_two_that_list_each_other_one_ends_beside_the_others_consumer() {
         sleep(Duration::from_millis(20)).await;
     };
     let said = nodes[dead].lines().join("\n");
-    // Both start at once. The later one is refused at the decomposer; where its look came too early, at the tree.
+    // Both start at once. The slower one fails on the decomposer consumer or, if it checked that too early, on the
+    // tree's consumer.
     let refusals = ["consumer is already bound", "filtered consumer not unique"];
     assert!(refusals.iter().any(|refusal| said.contains(refusal)), "{said}");
-    // Whether the other comes to work is chance: the quorum of two may have ended before it was through.
+    // The other node may or may not become operational, because quorum can be lost before it finishes starting.
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_registry_that_is_none_makes_a_lone_node_and_a_bad_ip_kills_it() {
+async fn fake_runs_alone_without_a_valid_registry_and_exits_on_a_bad_peer_ip() {
     for (registry, outcome) in [
         (None, "peers: none"),
         (Some("{\"nodes\""), "peers: none"),
@@ -81,7 +82,7 @@ async fn a_registry_that_is_none_makes_a_lone_node_and_a_bad_ip_kills_it() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn hup_is_ignored_and_a_lame_duck_stays() {
+async fn fake_ignores_sighup_and_keeps_running_in_lame_duck_mode() {
     let place = Place::new();
     let mut running = start(&place, &[]);
     says(&mut running, "fully operational").await;
@@ -95,7 +96,7 @@ async fn hup_is_ignored_and_a_lame_duck_stays() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn killed_it_takes_its_server_along() {
+async fn killing_the_fake_stops_its_inner_server() {
     let place = Place::new();
     let mut running = start(&place, &[]);
     says(&mut running, "fully operational").await;
@@ -106,7 +107,7 @@ async fn killed_it_takes_its_server_along() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn on_demand_it_ignores_term_and_floods_its_log() {
+async fn fake_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
     let place = Place::new();
     let mut running = start(&place, &[("STAND_IN_FAULT", "ignore_term")]);
     says(&mut running, "fully operational").await;

@@ -1,4 +1,4 @@
-//! Forests that are changed while they serve: shrunk and upgraded.
+//! Shrinks and upgrades local forests while they serve clients.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -17,7 +17,7 @@ use crate::versions::assert_explains_unsupported;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_forest_shrinks_without_a_loss_and_after_a_kill_in_the_middle() {
+fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
@@ -34,7 +34,7 @@ fn a_forest_shrinks_without_a_loss_and_after_a_kill_in_the_middle() {
     laptop.well("grove", 2);
     let published = publisher.stop();
     none_lost(&client, &published.acknowledged);
-    // One that is dead leaves only by force.
+    // Removing a dead node requires force.
     crate::common::laptop::kill(&laptop, "/grove-node-2/");
     let (code, told) = laptop.run(&["shrink", "grove", "grove-node-2"]);
     assert_eq!((code, &told["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{told:#}");
@@ -48,7 +48,7 @@ fn a_forest_shrinks_without_a_loss_and_after_a_kill_in_the_middle() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
+fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
     let mut laptop = Laptop::new();
@@ -61,7 +61,7 @@ fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
     orders(&client);
     let publisher = Publisher::start(clients, "orders.new");
     let watcher = Watcher::start(laptop.addresses("grove", 8222));
-    // One that cannot run: the first node keeps its server, and the others are not touched.
+    // With a binary that cannot start, the first node keeps its current server and the others are not touched.
     let told = laptop.upgrades_in_vain("grove-node-1", "5");
     assert_eq!(told["nodes"].as_array().unwrap().len(), 1, "{told:#}");
     laptop.done(&["upgrade", "grove", "--engine", old.to_str().unwrap()]);
@@ -82,7 +82,7 @@ fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
     };
     let pids = engines(&laptop);
     let agent = laptop.state.path().join("another-agent");
-    // Another one by its digest.
+    // Append a byte to change the digest.
     let bytes = [std::fs::read(forest_tests::node::agent_binary()).unwrap(), vec![0]].concat();
     std::fs::write(&agent, &bytes).unwrap();
     std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -108,7 +108,7 @@ fn a_forest_of_three_is_upgraded_under_load_with_never_more_than_one_away() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn an_older_server_is_refused_before_anything_is_changed_and_a_newer_one_loses_nothing() {
+fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let mut laptop = Laptop::new();
@@ -167,7 +167,7 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     laptop.done(&["teardown", "grove"]);
 }
 
-/// Watches how many servers are away at once.
+/// Records the maximum number of servers that are down at the same time.
 struct Watcher {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<usize>,

@@ -1,5 +1,5 @@
-//! `morpheus doctor`: of a forest that is ill the cause comes first, with the command that helps; and a bundle for somebody
-//! who is asked for help holds nothing that opens anything.
+//! `morpheus doctor` reports the root cause of an unhealthy forest first, with the command that fixes it. Its support
+//! bundle contains no credentials.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::common::laptop::Laptop;
 use crate::common::schema;
 
-/// What is found, once something is, and the same a moment later.
+/// Reruns `doctor` until it reports exactly `count` findings, and returns them.
 #[track_caller]
 fn found(laptop: &Laptop, count: usize) -> Vec<Value> {
     let told = until_value(
@@ -28,7 +28,7 @@ fn found(laptop: &Laptop, count: usize) -> Vec<Value> {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn the_cause_comes_first_and_a_bundle_has_no_secrets() {
+fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(found(&laptop, 0), [Value::Null; 0]);
@@ -45,7 +45,7 @@ fn the_cause_comes_first_and_a_bundle_has_no_secrets() {
     );
     assert!(gone[0]["next"].as_str().unwrap().starts_with("morpheus grow grove --repair"), "{gone:#?}");
 
-    // A log into which each password has got.
+    // Simulate a log into which the passwords have leaked.
     let local = laptop.state.path().join("morpheus/local");
     let secrets: Value =
         serde_json::from_slice(&fs::read(local.join("secrets/grove.json")).unwrap()).unwrap();
@@ -65,13 +65,13 @@ fn the_cause_comes_first_and_a_bundle_has_no_secrets() {
     assert!(bundle["logs"].as_array().unwrap().len() > 20, "{text}");
     assert_eq!(text.matches("canary ***").count(), passwords.len());
     assert!(passwords.iter().all(|one| !text.contains(one)));
-    // What is there already is nobody's to overwrite.
+    // An existing bundle file is not overwritten.
     assert_eq!(laptop.run(&words).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 
     laptop.done(&["grow", "grove", "--repair"]);
     found(&laptop, 0);
-    // What changed before it was killed is told still.
+    // Events from before the node was killed are still reported.
     let told = laptop.done(&["events", "grove"]);
     let begins = |event: &&Value| event["node_id"] == "grove-node-2" && event["step"] == "agent";
     assert_eq!(told["events"].as_array().unwrap().iter().filter(begins).count(), 2, "{told:#}");

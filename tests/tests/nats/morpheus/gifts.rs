@@ -1,4 +1,4 @@
-//! What the engines of a local forest are given: taken from the caller, and left nowhere else.
+//! Launch options of a local forest: values come from the caller's environment and do not leak.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ fn environment(pid: u32) -> String {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_variable_comes_to_the_engine_and_to_nobody_else() {
+fn env_variable_reaches_the_engine_and_does_not_leak() {
     let laptop = Laptop::new();
     let with = |args: &[&str], value: &str| {
         let Output { status, stdout, .. } = bounded::output(laptop.command(args).env("KEY", value));
@@ -44,7 +44,7 @@ fn a_variable_comes_to_the_engine_and_to_nobody_else() {
     for name in files_with(laptop.state.path(), &[CANARY]) {
         assert_eq!(fs::metadata(&name).unwrap().permissions().mode() & 0o077, 0, "{name}");
     }
-    // A name that is new reaches the nodes too; both wait for a restart.
+    // A new variable reaches the nodes too. Both changes take effect only after a restart.
     fs::write(laptop.state.path().join("env"), "OTHER=more\n").unwrap();
     fs::set_permissions(laptop.state.path().join("env"), fs::Permissions::from_mode(0o600)).unwrap();
     let file = laptop.state.path().join("env").display().to_string();

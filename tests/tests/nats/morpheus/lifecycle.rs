@@ -15,11 +15,11 @@ use crate::common::streams::{MESSAGES, compressed, messages};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn a_growth_that_is_not_well_in_time_says_why_in_its_json() {
+fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let founder = laptop.processes();
-    // Whoever joins waits for it.
+    // Freeze the founder, because a joining node waits for it.
     founder.iter().for_each(|(pid, _)| signal(*pid, Signal::STOP));
     let (code, grown) = laptop.run(&["grow", "grove", "--nodes", "1", "--timeout", "1"]);
     founder.iter().for_each(|(pid, _)| signal(*pid, Signal::CONT));
@@ -34,7 +34,7 @@ fn a_growth_that_is_not_well_in_time_says_why_in_its_json() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn what_is_said_of_a_forest_is_so() {
+fn list_status_and_prompts_reflect_the_actual_forest_state() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let listed = |code: i32| {
@@ -43,12 +43,12 @@ fn what_is_said_of_a_forest_is_so() {
         schema::check("list", &list);
         (list["forests"][0]["running"].clone(), list["error"]["reason"].clone())
     };
-    // The registry that is configured is away: the forests here are told all the same.
+    // Local forests are listed even if the configured registry is unreadable.
     std::fs::write(laptop.config(), "registry: { type: local, path: /nowhere/registry.json }\n").unwrap();
     assert_eq!(listed(1), (1.into(), "registry_unreadable".into()));
     std::fs::write(laptop.config(), "registry: {}\n").unwrap();
 
-    // Nobody is asked about a node that there is not, nor about one that has to stay.
+    // There is no confirmation prompt for an unknown node or for the last node.
     for (node, reason) in [("grove-node-7", "node_unknown"), ("grove-node-1", "leave_last_node")] {
         let Output { stderr, .. } = bounded::output(&mut laptop.plain(&["shrink", "grove", node]));
         let stderr = String::from_utf8(stderr).unwrap();
@@ -73,7 +73,7 @@ fn what_is_said_of_a_forest_is_so() {
     };
     assert!(text(&["list"]).contains("stopped"));
     assert!(text(&["status", "grove"]).contains("morpheus grow grove --repair"));
-    // As a teardown leaves it that was cut short.
+    // Simulate an interrupted teardown.
     let registry = laptop.state.path().join("morpheus/local/registry.json");
     let mut content: Value = serde_json::from_slice(&std::fs::read(&registry).unwrap()).unwrap();
     content["forests"]["grove"]["status"] = "removing".into();

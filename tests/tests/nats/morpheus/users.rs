@@ -1,4 +1,4 @@
-//! Clients from outside: who gets in, what they may do, and that nobody else does.
+//! External clients: authentication, permissions and revocation.
 
 use std::fs;
 use std::future;
@@ -22,7 +22,7 @@ use crate::common::schema;
 
 const PATIENCE: Duration = forest_tests::wait::PATIENCE;
 
-/// What the nats command reads.
+/// A context file of the `nats` CLI.
 struct Context(Value);
 
 impl Context {
@@ -35,7 +35,7 @@ impl Context {
         self.0[key].as_str().unwrap()
     }
 
-    /// Connects as that one; `key`: with its key.
+    /// Connects with this context. The user's NKey is sent only if `key` is true.
     async fn connect(&self, key: bool) -> Result<Client, async_nats::ConnectError> {
         let options = match key {
             true => {
@@ -60,7 +60,7 @@ fn fronts(laptop: &Laptop) -> Vec<u32> {
     all.map(|(pid, _)| pid).collect()
 }
 
-/// Publishes until the stream says that it has it.
+/// Publishes until the stream acknowledges the message.
 async fn publish(client: &Client, subject: &'static str) {
     let js = jetstream::new(client.clone());
     let publish = async {
@@ -163,13 +163,13 @@ fn user_add_without_flags_keeps_the_key_and_the_permissions() {
     assert_eq!(Context::of(&laptop, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
 }
 
-/// What `client` hears first of what `limited` tries to say.
+/// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.
 async fn heard_of(client: &Client, limited: &Client) -> String {
-    // Among all are advisories of the servers, and replies to others.
+    // The wildcard also matches server advisories and replies to other clients.
     let is_said = |message: &Message| future::ready(["news", "hello"].contains(&message.subject.as_str()));
     let mut said = client.subscribe(">").await.unwrap().filter(is_said);
     client.flush().await.unwrap();
-    // Another server learns a moment later that somebody listens.
+    // Publish repeatedly, because interest takes a moment to reach the other servers.
     let say = async {
         loop {
             for subject in ["news", "hello"] {
@@ -187,7 +187,7 @@ async fn heard_of(client: &Client, limited: &Client) -> String {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
+fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
@@ -216,14 +216,14 @@ fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
         publish(&client, "orders.new").await;
         publish(&limited, "orders.new").await;
         assert_eq!(heard_of(&client, &limited).await, "hello", "what it may not say nobody hears");
-        // What is meant for others it does not hear either.
+        // The limited user cannot receive other users' replies either.
         let mut others = limited.subscribe("_INBOX.>").await.unwrap();
         limited.flush().await.unwrap();
         client.publish("_INBOX.of.app", "x".into()).await.unwrap();
         client.flush().await.unwrap();
         assert!(timeout(Duration::from_millis(300), others.next()).await.is_err());
 
-        // Its server dies, and is there again; it goes elsewhere meanwhile.
+        // When its ingress server is killed, the client reconnects to another one until it is back.
         for pid in fronts(&laptop) {
             signal(pid, Signal::KILL);
             publish(&client, "orders.new").await;
@@ -232,14 +232,14 @@ fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
         laptop.done(&["rotate-secrets", "grove"]);
         publish(&client, "orders.new").await;
 
-        // An agent that begins anew leaves the front to its clients.
+        // An agent restart does not restart the ingress server.
         let before = fronts(&laptop);
         let kill_agents = || {
             let agents = laptop.processes().into_iter().filter(|(_, command)| command.contains("agent.yaml"));
             agents.for_each(|(pid, _)| signal(pid, Signal::KILL));
         };
         kill_agents();
-        // Nobody says where clients get in: what they were told stays.
+        // Without a reachable agent the ingress addresses are unknown, so the existing context file is kept.
         let told = shop.0.clone();
         let again = ["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"];
         let (code, failed) = laptop.run(&again);
@@ -248,7 +248,7 @@ fn clients_from_outside_get_in_by_their_key_and_as_far_as_they_may() {
         laptop.done(&["grow", "grove", "--repair"]);
         laptop.well("grove", 3);
         assert_eq!(fronts(&laptop), before);
-        // Whom nobody could put out is not said to be gone.
+        // `user remove` fails if no agent can disconnect the user.
         kill_agents();
         let (code, left) = laptop.run(&["user", "remove", "grove", "shop"]);
         assert!(code.is_some_and(|code| code > 0), "{left:#}");

@@ -1,5 +1,5 @@
-//! A forest from its first record to its last, with a registry in a directory: cut short after each call, and by two
-//! laptops at once.
+//! Plants and tears down a forest with a file system registry. The commands are interrupted after each API call, or run
+//! concurrently.
 
 use std::path::PathBuf;
 
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// The share, as a directory.
+/// A temporary directory that acts as the share.
 struct Shelf(TempDir);
 
 impl Shelf {
@@ -38,7 +38,7 @@ impl Shelf {
         self.0.path().join("secrets/grove.json")
     }
 
-    /// What the agents of these nodes would write.
+    /// Writes the cluster record and a registry entry, as an agent would.
     fn agents_write(&self) {
         std::fs::write(self.secrets(), "{}").unwrap();
         self.update(&mut |registry| {
@@ -102,7 +102,8 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-/// What `plant` does but for waiting on health; each command has another mark, as it would.
+/// Runs the steps of `plant`, except the wait for health. `command` is the id that distinguishes one invocation from
+/// another.
 async fn plant(fake: &FakeHetzner, shelf: &Shelf, offers: &[Offer], command: &str) -> Result<(), Failure> {
     let api = client(fake);
     let cloud = Cloud { api: &api, ledger: shelf };
@@ -129,7 +130,7 @@ async fn grow(fake: &FakeHetzner, shelf: &Shelf, offers: &[Offer], count: u8) ->
     made(&cloud, &plan, nodes, offers).await
 }
 
-/// So many nodes more are recorded.
+/// Adds `count` nodes to the forest record.
 fn more(shelf: &Shelf, count: u8) -> Result<(Plan, Vec<NodeId>), Failure> {
     change(shelf, |registry| record::grow(registry, &grove(), count, &Worker::current()))
 }
@@ -147,7 +148,7 @@ async fn teardown(fake: &FakeHetzner, shelf: &Shelf) -> Result<(), Failure> {
 }
 
 #[tokio::test]
-async fn cut_anywhere_a_forest_is_planted_and_torn_down_by_asking_again() {
+async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
     let offers = choice().await;
     let mut calls = 0;
     loop {
@@ -175,7 +176,7 @@ async fn cut_anywhere_a_forest_is_planted_and_torn_down_by_asking_again() {
 }
 
 #[tokio::test]
-async fn two_laptops_plant_and_grow_at_the_same_moment() {
+async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
     let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
     let (one, other) =
         tokio::join!(plant(&fake, &shelf, &offers, "one"), plant(&fake, &shelf, &offers, "other"));
@@ -192,9 +193,9 @@ async fn two_laptops_plant_and_grow_at_the_same_moment() {
     shelf.is_empty();
 }
 
-/// Another laptop tears the forest down after each call of one that plants it, and both go on to their ends.
+/// A second CLI starts a teardown after each API call of `plant`, and both commands run to completion.
 #[tokio::test]
-async fn torn_down_beside_a_planting_nothing_is_left() {
+async fn teardown_during_plant_leaves_no_resources() {
     let offers = choice().await;
     let (mut calls, mut cut) = (0, 0);
     loop {
@@ -227,14 +228,14 @@ async fn torn_down_beside_a_planting_nothing_is_left() {
     assert!(calls >= 10 && cut >= 10, "{calls} calls, {cut} cut short");
 }
 
-/// Do both servers run?
+/// Returns whether both servers are running.
 fn whole(fake: &FakeHetzner) -> bool {
     let servers = fake.world().all("servers");
     servers.len() == 2 && servers.iter().all(|server| server["status"] == "running")
 }
 
 #[tokio::test]
-async fn a_node_taken_out_while_it_is_made_costs_nothing() {
+async fn server_is_deleted_if_its_node_is_removed_during_creation() {
     let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
     plant(&fake, &shelf, &offers, "one").await.unwrap();
     let api = client(&fake);
@@ -259,7 +260,7 @@ async fn a_node_taken_out_while_it_is_made_costs_nothing() {
 }
 
 #[tokio::test]
-async fn a_token_that_expires_in_the_middle_costs_nothing() {
+async fn teardown_cleans_up_after_a_token_expired_during_plant() {
     let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
     fake.inject(Rule::next(Fault::Refuse(401, "unauthorized")).after(9).always());
     let err = plant(&fake, &shelf, &offers, "one").await.unwrap_err();

@@ -1,5 +1,5 @@
-//! Servers of a forest made and deleted against the fake of Hetzner Cloud: cut short after each call, with faults at
-//! each call, with stock that runs out, by two at once. In the end all is there once, or nothing is left.
+//! Creates and deletes a forest's servers against the fake Hetzner Cloud API, with kills and faults at every call,
+//! sold-out server types and concurrent commands. Afterwards each resource exists exactly once, or none is left.
 
 mod forest;
 
@@ -44,7 +44,7 @@ fn wish(nodes: usize) -> Wish {
     }
 }
 
-/// What can be had, as it is before anything happens.
+/// Returns the server offers of a fresh fake, before any fault is injected.
 async fn choice() -> Vec<Offer> {
     let fake = FakeHetzner::start();
     let api = client(&fake);
@@ -99,8 +99,8 @@ fn is_empty(fake: &FakeHetzner) {
     assert_eq!(left, [const { BTreeSet::new() }; 4]);
 }
 
-/// Runs `work` until the call number `n` was carried out, then drops it as `kill -9` does; `false`: it was done
-/// before that.
+/// Runs `work` until API call number `n` has taken effect, then drops it to simulate SIGKILL. Returns `false` if `work`
+/// finished first.
 async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
     let before = fake.world().requests;
     let skip = usize::try_from(n).unwrap();
@@ -120,7 +120,7 @@ async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
 }
 
 #[tokio::test]
-async fn three_nodes_come_and_go() {
+async fn creating_and_deleting_three_servers_is_idempotent() {
     let (fake, offers) = (FakeHetzner::start(), choice().await);
     let made = raise(&fake, &wish(3), &offers).await.unwrap();
     assert_eq!(made, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 fsn1")));
@@ -141,7 +141,7 @@ async fn three_nodes_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_laptop_killed_after_any_call_finishes_when_asked_again() {
+async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
     let offers = choice().await;
     let mut calls = 0;
     loop {
@@ -160,7 +160,7 @@ async fn a_laptop_killed_after_any_call_finishes_when_asked_again() {
 }
 
 #[tokio::test]
-async fn a_teardown_killed_after_any_call_finishes_when_asked_again() {
+async fn teardown_completes_when_rerun_after_a_kill_at_any_call() {
     let offers = choice().await;
     let mut calls = 0;
     loop {
@@ -178,7 +178,7 @@ async fn a_teardown_killed_after_any_call_finishes_when_asked_again() {
 }
 
 #[tokio::test]
-async fn an_answer_lost_at_any_call_changes_nothing_in_the_end() {
+async fn lost_response_at_any_call_does_not_change_the_result() {
     let offers = choice().await;
     for call in 0.. {
         let fake = FakeHetzner::start();
@@ -195,14 +195,14 @@ async fn an_answer_lost_at_any_call_changes_nothing_in_the_end() {
 }
 
 #[tokio::test]
-async fn what_is_sold_out_is_had_elsewhere() {
+async fn sold_out_server_falls_back_to_another_location_or_type() {
     let (fake, offers) = (FakeHetzner::start(), choice().await);
     fake.world().sell_out_but("hel1");
     let made = raise(&fake, &wish(3), &offers).await.unwrap();
     assert_eq!(made, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 hel1")));
     is_whole(&fake, 3);
 
-    // One is left of the first choice, and its neighbour in the placement has no room.
+    // Only one server of the preferred type is in stock, so the second node uses the fallback type.
     let fake = FakeHetzner::start();
     fake.world().stock.insert(("cx23".to_owned(), "fsn1".to_owned()), 1);
     let mut made = raise(&fake, &wish(2), &offers).await.unwrap();
@@ -220,7 +220,7 @@ async fn what_is_sold_out_is_had_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_server_whose_making_fails_is_replaced() {
+async fn server_is_replaced_when_its_create_action_fails() {
     let offers = choice().await;
     for (code, due) in [("resource_unavailable", "cpx22"), ("server_error", "cx23")] {
         let fake = FakeHetzner::start();
@@ -232,7 +232,7 @@ async fn a_server_whose_making_fails_is_replaced() {
 }
 
 #[tokio::test]
-async fn two_laptops_at_the_same_moment_make_it_once() {
+async fn concurrent_commands_create_each_resource_once() {
     let (fake, offers) = (FakeHetzner::start(), choice().await);
     let wish = wish(3);
     let (one, other) = tokio::join!(raise(&fake, &wish, &offers), raise(&fake, &wish, &offers));
@@ -245,7 +245,7 @@ async fn two_laptops_at_the_same_moment_make_it_once() {
 }
 
 #[tokio::test]
-async fn a_limit_is_said_and_leaves_what_there_is() {
+async fn server_limit_is_reported_and_created_servers_are_kept() {
     let (fake, offers) = (FakeHetzner::start(), choice().await);
     fake.world().server_limit = 2;
     let err = raise(&fake, &wish(3), &offers).await.unwrap_err();
@@ -258,7 +258,7 @@ async fn a_limit_is_said_and_leaves_what_there_is() {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_is_left_alone() {
+async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
     let (fake, offers) = (FakeHetzner::start(), choice().await);
     let theirs = Wish { mark: mark("theirs"), ..wish(1) };
     raise(&fake, &theirs, &offers).await.unwrap();

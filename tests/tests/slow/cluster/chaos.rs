@@ -1,6 +1,7 @@
-//! A forest that is planted at one moment, or grows while its processes are killed at moments nobody chose: it
-//! converges all the same, and nothing that was acknowledged is lost. Each kind of kill has its rounds, and each
-//! round its seed: `FOREST_CHAOS=long` plays many, `FOREST_CHAOS_SEED` begins at a given one.
+//! Stress tests of bootstrap and growth: nodes start simultaneously, or processes are killed at random times. The
+//! forest must converge without losing an acknowledged message.
+//!
+//! Each round has its own seed. `FOREST_CHAOS=long` runs more rounds, and `FOREST_CHAOS_SEED` sets the first seed.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::common::streams::{config, raise};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn three_planted_at_one_moment_are_one_forest_each_time() {
+fn three_nodes_started_simultaneously_form_one_meta_group() {
     rounds("planted at once", (3, 20), |_, server| {
         let mut forest = Forest::new(server);
         for _ in 0..3 {
@@ -33,31 +34,31 @@ fn three_planted_at_one_moment_are_one_forest_each_time() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn any_agent_may_be_killed_while_it_grows() {
+fn growth_loses_no_messages_when_agents_are_killed() {
     killed(Victim::Agent);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn any_engine_may_be_killed_while_it_grows() {
+fn growth_loses_no_messages_when_engines_are_killed() {
     killed(Victim::Engine);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn the_witness_may_be_killed_while_it_grows() {
+fn growth_loses_no_messages_when_the_witness_is_killed() {
     killed(Victim::Witness);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn any_host_may_be_killed_while_it_grows() {
+fn growth_loses_no_messages_when_hosts_are_killed() {
     killed(Victim::Host);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn all_of_it_may_be_killed_while_it_grows() {
+fn growth_loses_no_messages_when_all_processes_are_killed() {
     killed(Victim::All);
 }
 
@@ -89,7 +90,7 @@ fn killed(victim: Victim) {
         }
         forest.until_well();
         let mut publishers = vec![("orders", publisher)];
-        // Of what is replicated nothing may be lost either.
+        // Replicated streams must not lose messages either.
         until("a stream of three replicas is made", || {
             client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
         });

@@ -1,4 +1,4 @@
-//! A machine that was copied, disk and all: the same machine-id, the same state directory, another address.
+//! A cloned VM: it has the same machine-id and state directory as the original, but a different address.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// The copy of a node: its agent sees the copied files where the node has its own, and none of its processes.
+/// A clone of a node. Its agent sees the copied files at the original paths, and none of the original's processes.
 struct Copy {
     files: TempDir,
     dir: PathBuf,
@@ -22,7 +22,7 @@ struct Copy {
 }
 
 impl Copy {
-    /// Copies a node that is stopped, for a host with another address.
+    /// Clones a stopped node for a host with a different address.
     fn of(node: &Node, host: String, address: Ipv6Addr) -> Self {
         let files = tempfile::tempdir().unwrap();
         let copied = Command::new("cp").arg("-a").arg(node.path(".")).arg(files.path()).status().unwrap();
@@ -57,7 +57,7 @@ impl Copy {
         health["checks"][key][0].clone()
     }
 
-    /// Ends the agent as systemd would.
+    /// Stops the agent as systemd would.
     fn stop(&mut self) {
         let mut agent = self.agent.take().expect("it was started");
         let children = format!("/proc/{0}/task/{0}/children", agent.id());
@@ -78,7 +78,7 @@ impl Drop for Copy {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_copied_machine_is_told_by_both_and_nothing_flips() {
+fn clone_and_original_both_report_the_id_conflict_without_flapping() {
     let lab = Lab::new(2).unwrap();
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
@@ -102,7 +102,7 @@ fn a_copied_machine_is_told_by_both_and_nothing_flips() {
     copy.start();
     until_value("the copy says so", || copy.check("registry:entry"), |check| names(check, &one));
     until_value("the original says so", || original.check("registry:entry"), |check| names(check, &two));
-    // No second server of the same name.
+    // The clone must not start a second server with the same name.
     until_value("it has none", || copy.check("engine:process"), |check| check["reason"] == "id_conflict");
     until_value("its own goes on", || original.check("engine:process"), |check| check["status"] == "pass");
     let stands = fs::read(&registry).unwrap();
@@ -115,7 +115,7 @@ fn a_copied_machine_is_told_by_both_and_nothing_flips() {
     copy.stop();
     original.until_pass();
     assert!(entry()["ip"] == *one && entry()["metadata"]["copy_at"].is_null(), "{:#}", entry());
-    // An address that changed for good: nobody answers at the old one.
+    // Once nothing responds at the old address, the clone is treated as the node with a new address.
     assert_eq!(original.stop(), Some(0));
     copy.start();
     until_value("it is the node now", || copy.check("engine:process"), |check| check["status"] == "pass");

@@ -1,4 +1,4 @@
-//! The disks of all nodes are full, and have room again at the same moment.
+//! The disks of all nodes fill up, and space is then freed on all of them at once.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, Publisher, make};
@@ -12,7 +12,7 @@ use crate::common::cluster::Forest;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_engine_after_the_other_is_started_anew_once_there_is_room() {
+fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     let server = nats::server();
     let mut forest = Forest::new(&server);
     let mut disks = Vec::new();
@@ -42,12 +42,12 @@ fn one_engine_after_the_other_is_started_anew_once_there_is_room() {
         disk.free();
     }
     let before = publisher.count();
-    // They take turns, and each has its own time.
+    // The engines restart one at a time, so each gets its own timeout.
     for well in 1..=3 {
         until(&format!("messages are acknowledged again, and {well} do not complain"), || {
             let answers = |at: &usize| http::get((forest.nodes[*at].ip, 8222).into(), "/varz").is_ok();
             let away: Vec<_> = (0..3).filter(|at| !answers(at)).collect();
-            // By the time that the second was asked the first may have come back.
+            // Probe again, because the first server may have come back before the second was probed.
             assert!(away.len() < 2 || away.iter().any(answers), "away at once: {away:?}");
             let passes = |node: &&Node| node.health()["status"] == "pass";
             let are_well = forest.nodes.iter().filter(passes).count() >= well;

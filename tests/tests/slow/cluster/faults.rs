@@ -1,4 +1,4 @@
-//! What befalls a forest: many nodes at once, nodes that are away, rebuilt, killed, and a share that is away.
+//! Faults in a running forest: nodes that are down, rebuilt or killed, and a share that is missing or hung.
 
 use std::fs;
 
@@ -17,8 +17,8 @@ use crate::common::cluster::{Forest, until_went_on};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn what_another_wrote_is_acted_on_long_before_the_next_pass() {
-    // Far longer than this test waits.
+fn registry_change_is_applied_before_the_next_poll() {
+    // The poll interval is much longer than the test's timeout.
     let mut node = node("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.until_pass();
     let text = fs::read_to_string(&node.registry).unwrap();
@@ -37,7 +37,7 @@ fn what_another_wrote_is_acted_on_long_before_the_next_pass() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn what_a_command_asks_for_is_begun_long_before_the_next_pass() {
+fn restart_request_is_handled_before_the_next_poll() {
     let mut node = node("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.until_pass();
     let before = node.engine_pid();
@@ -49,7 +49,7 @@ fn what_a_command_asks_for_is_begun_long_before_the_next_pass() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn joiners_wait_for_the_founder_that_is_away() {
+fn joining_nodes_wait_for_a_stopped_founder() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     assert_eq!(forest.nodes[0].stop(), Some(0));
@@ -66,7 +66,7 @@ fn joiners_wait_for_the_founder_that_is_away() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_founder_rebuilt_empty_joins_its_own_forest() {
+fn founder_rebuilt_without_data_rejoins_its_forest() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 3);
     assert_eq!(forest.nodes[0].stop(), Some(0));
@@ -81,11 +81,11 @@ fn a_founder_rebuilt_empty_joins_its_own_forest() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn all_come_back_while_the_share_is_away() {
+fn forest_restarts_while_the_share_is_unavailable() {
     let server = nats::server();
     for count in [1, 3] {
         let mut forest = Forest::grown(&server, count);
-        // One that was stopped before would miss a witness that has gone since.
+        // A node with an outdated cached record would expect a witness that has since been removed.
         until("all keep the record as it is now", || {
             let shared = fs::read(forest.share.path().join("share/secrets/grove.json")).ok()?;
             let keeps =
@@ -94,8 +94,8 @@ fn all_come_back_while_the_share_is_away() {
         });
         forest.stop();
         let (share, aside) = (forest.share.path().join("share"), forest.share.path().join("aside"));
-        // A file, so that nothing can be made where the share stood; swapped at one stroke, so that there is no
-        // moment in which something could.
+        // Replace the share with a regular file, so that nothing can be created at its path. The swap is atomic, so the
+        // path is never free.
         fs::write(&aside, "").unwrap();
         let swap = || renameat_with(CWD, &share, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
         swap();
@@ -118,7 +118,7 @@ fn all_come_back_while_the_share_is_away() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_share_that_hangs_stops_no_message_and_any_nodes_page_says_so() {
+fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     let mut forest = Forest::new(&nats::server());
     let (backing, at) = (forest.share.path().join("disk"), forest.share.path().join("share"));
     for dir in [&backing, &at] {
@@ -144,7 +144,7 @@ fn a_share_that_hangs_stops_no_message_and_any_nodes_page_says_so() {
         let page = forest.nodes[0].get("/")?.body;
         (page.matches("registry_hung").count() >= 3 && page.contains(">ORDERS<")).then_some(page)
     });
-    // `make pictures` has a browser draw it.
+    // `make pictures` renders this file in a browser.
     if let Some(file) = std::env::var_os("FOREST_PAGE") {
         fs::write(file, page).unwrap();
     }
@@ -158,10 +158,10 @@ fn a_share_that_hangs_stops_no_message_and_any_nodes_page_says_so() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn any_node_tells_of_all_and_names_the_silent() {
+fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
     let mut forest = Forest::grown(&nats::server(), 3);
     for node in &forest.nodes {
-        // Who finds no time to answer within a second is called silent.
+        // Retry, because a node that takes more than a second to respond is reported as unreachable.
         let told = until_value(
             "all answer, and are well",
             || node.get("/forest").unwrap().json(),
@@ -171,12 +171,12 @@ fn any_node_tells_of_all_and_names_the_silent() {
         assert_eq!(ids, ["grove-node-1", "grove-node-2", "grove-node-3"]);
         assert!(told["nodes"].as_array().unwrap().iter().all(|node| node["health"]["status"] == "pass"));
     }
-    // An agent that is gone with its engine.
+    // Kill an agent together with its engine.
     let lost = &mut forest.nodes[1];
     lost.signal(Signal::KILL);
     assert_eq!(lost.ended(), None);
     lost.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
-    // What was gathered a moment ago is told once more.
+    // The endpoint may return a cached result at first.
     until_value(
         "the silent one is named",
         || forest.nodes[2].get("/forest").unwrap().json(),
@@ -197,10 +197,11 @@ fn any_node_tells_of_all_and_names_the_silent() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_witness_of_before_that_nobody_remembers_the_name_of_is_taken_out() {
+fn stale_witness_is_peer_removed_when_no_server_remembers_its_name() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 3);
-    // One that has been in the group, and dies with all that knew it. A name that was taken out is not let in.
+    // Add a witness to the meta group, then kill it along with every server that knew its name. It needs an unused
+    // name, because a peer-removed name cannot rejoin.
     let founder = forest.record()["founder"].as_str().unwrap().to_owned();
     let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
     let mut ghost = forest.start_server(&format!("w-{}-1", other.id));

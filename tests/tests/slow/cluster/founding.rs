@@ -1,4 +1,4 @@
-//! Three or more that the laptop plants together found their group without a witness, or with one where they do not come.
+//! Three or more nodes that are planted together bootstrap without a witness, and fall back to one if a node is late.
 
 use std::fs;
 use std::net::TcpListener;
@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::common::chaos::{Victim, kill, rounds};
 use crate::common::cluster::Forest;
 
-/// A forest of which the laptop has said that three come; so many of them have.
+/// Creates a forest whose registry announces three founders, as morpheus would, and starts `come` of them.
 fn announced(server: &Path, come: usize) -> Forest {
     let mut forest = Forest::new(server);
     let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));
@@ -34,9 +34,9 @@ fn has_fallen_back(forest: &Forest) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn three_that_come_in_time_never_have_a_witness() {
+fn three_nodes_that_start_in_time_bootstrap_without_a_witness() {
     let server = nats::server();
-    // On a machine that stands still for seconds they do not.
+    // Retry, because the nodes can miss the deadline if the machine stalls for a few seconds.
     let mut forest = until("three come in time", || {
         let forest = announced(&server, 3);
         forest.until_well();
@@ -49,7 +49,7 @@ fn three_that_come_in_time_never_have_a_witness() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn where_one_does_not_come_the_founder_takes_a_witness_and_says_so() {
+fn founder_falls_back_to_a_witness_and_reports_it_when_a_node_is_missing() {
     let mut forest = announced(&nats::server(), 2);
     forest.until_well();
     assert!(has_fallen_back(&forest));
@@ -60,7 +60,7 @@ fn where_one_does_not_come_the_founder_takes_a_witness_and_says_so() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_partner_whose_server_never_comes_costs_nobody_but_itself() {
+fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
     let mut forest = announced(&nats::server(), 1);
     until("it has founded", || forest.record()["founder"].as_str().map(drop));
     let taken = [2, 3].map(|n| {
@@ -80,7 +80,7 @@ fn a_partner_whose_server_never_comes_costs_nobody_but_itself() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn founders_killed_at_any_moment_make_one_group() {
+fn bootstrap_forms_one_meta_group_despite_random_kills() {
     rounds("founding", (2, 20), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut forest = announced(server, 3);

@@ -1,4 +1,4 @@
-//! Growing: nothing is restarted, and nothing is lost.
+//! Growing a forest restarts no server and loses no data.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::common::streams::{config, raise, take};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_to_three_to_five_under_a_steady_publisher() {
+fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     let client = Client::connect(&forest.clients());
@@ -82,7 +82,7 @@ fn one_to_three_to_five_under_a_steady_publisher() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn no_stream_ever_lands_on_the_witness() {
+fn streams_are_never_placed_on_the_witness() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     for nodes in 1..=3 {
@@ -97,7 +97,7 @@ fn no_stream_ever_lands_on_the_witness() {
                 let refused = client.run(|js| async move {
                     loop {
                         match js.create_stream(config(&name, replicas)).await {
-                            // A client's patience that has ended tells nothing.
+                            // A client timeout is inconclusive, so retry.
                             Err(err) if err.kind() == CreateStreamErrorKind::TimedOut => {}
                             made => return format!("{:?}", made.unwrap_err()),
                         }
@@ -115,14 +115,14 @@ fn no_stream_ever_lands_on_the_witness() {
     forest.stop();
 }
 
-/// Lets the server of this node lead the group.
+/// Transfers meta leadership to the server of `node`.
 fn let_lead(forest: &Forest, node: &str) {
     let record = forest.record()["sys"].clone();
     let text = |key: &str| record[key].as_str().unwrap().to_owned();
     let sys = Credentials { user: text("user"), password: text("password").into() };
     let at = forest.nodes.last().unwrap().client_address();
     let (runtime, patience) = (tokio::runtime::Runtime::new().unwrap(), Duration::from_secs(5));
-    // While they vote nobody hears an order, and another may be quicker: then it is given again.
+    // Retry, because requests get no response during an election and another server may win it.
     until(&format!("{node} leads"), || {
         let leader = forest.leader();
         if !leader.is_empty() && leader != node {
@@ -139,7 +139,7 @@ fn let_lead(forest: &Forest, node: &str) {
 /// An older leader does not know the stream settings of the newer version, so it must step down early.
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_group_takes_in_servers_of_another_version_and_a_newer_one_leads() {
+fn older_meta_leader_steps_down_when_a_newer_server_restarts() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let mut forest = Forest::grown(&old, 1);
@@ -149,7 +149,7 @@ fn a_group_takes_in_servers_of_another_version_and_a_newer_one_leads() {
     forest.plant();
     forest.until_well();
     let_lead(&forest, "grove-node-1");
-    // As `morpheus upgrade` does once a newer program is in place.
+    // `morpheus upgrade` runs this command after it has installed a newer binary.
     let restarted = forest.nodes[2].run(&["restart", "--wait", "300s"]);
     assert!(restarted.status.success(), "{restarted:?}");
     assert_ne!(forest.leader(), "grove-node-1", "{restarted:?}");

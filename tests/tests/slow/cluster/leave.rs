@@ -1,4 +1,4 @@
-//! A forest that gets smaller again: nodes leave it for good under load, and nothing is lost.
+//! Nodes leave a forest permanently while it is under load, and no data is lost.
 
 mod chaos;
 mod dead;
@@ -21,7 +21,7 @@ use crate::common::schema::check as check_schema;
 use crate::common::streams::config;
 
 impl Forest {
-    /// Lets node `index` leave, and takes it out of the list.
+    /// Runs `leave` on node `index`, removes it from the list of nodes, and returns the command's JSON output.
     #[track_caller]
     pub(super) fn leave(&mut self, index: usize) -> Value {
         let output = self.nodes[index].run(&["leave", "--json"]);
@@ -34,7 +34,8 @@ impl Forest {
         told
     }
 
-    /// Node `index` is out: no entry, a tombstone, no engine, and it says so. Ends its agent.
+    /// Asserts that node `index` reports its removal and has a tombstone instead of a registry entry. Stops its agent
+    /// and returns the node.
     #[track_caller]
     pub(super) fn gone(&mut self, index: usize) -> Node {
         let mut node = self.nodes.remove(index);
@@ -49,7 +50,7 @@ impl Forest {
     }
 }
 
-/// What an application has: streams, a bucket, a queue of which some was taken.
+/// Creates typical application data: a stream, a KV bucket and a partly consumed work queue.
 fn furnish(client: &Client, replicas: usize) {
     client.run(|js| async move {
         make(&js, config("orders", replicas)).await;
@@ -76,7 +77,7 @@ fn furnish(client: &Client, replicas: usize) {
     });
 }
 
-/// All of [`furnish`] is there as it was left.
+/// Asserts that the bucket and the work queue from [`furnish`] are unchanged.
 fn check(client: &Client) {
     client.run(|js| async move {
         let worker = js.get_stream("jobs").await.unwrap().get_consumer("worker").await.unwrap();
@@ -105,10 +106,10 @@ fn raise(client: &Client, replicas: usize) {
     }
 }
 
-/// As it is asked for; otherwise the way through five is left out.
+/// Grows to five nodes if `FOREST_CHAOS=long` is set, and to three otherwise.
 #[test]
 #[ignore = "slow: make test-full"]
-fn from_one_to_many_and_back_to_one_under_load() {
+fn forest_grows_and_shrinks_back_to_one_node_under_load() {
     let long = std::env::var("FOREST_CHAOS").is_ok_and(|asked| asked == "long");
     there_and_back(&nats::server(), if long { 5 } else { 3 });
 }
@@ -138,7 +139,8 @@ fn there_and_back(server: &Path, most: usize) {
     let client = Client::connect(&clients);
     let publisher = Publisher::start(clients.clone(), "orders.new");
     let reader = Reader::start(clients, "orders");
-    // The founder first; from three on, one that keeps no witness and then the one that may.
+    // The founder leaves first. Of the last three nodes, the first to leave has no witness, and the second may have
+    // one.
     while forest.nodes.len() > 1 {
         let told = forest.leave(0);
         assert_eq!(told["lost"], serde_json::json!([]), "{told:#}");

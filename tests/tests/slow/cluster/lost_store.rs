@@ -1,4 +1,4 @@
-//! A member whose store is away, or lost for good.
+//! A member whose store is temporarily missing or permanently lost.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::common::streams::{furnish, message_count};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn who_lost_his_disk_joins_empty_once_a_person_says_so() {
+fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 3);
     // Every running node restores its identity files, whether it is the founder or joined later.
@@ -21,7 +21,7 @@ fn who_lost_his_disk_joins_empty_once_a_person_says_so() {
     forest.nodes.iter().flat_map(marks).for_each(|file| fs::remove_file(file).unwrap());
     until("all are marked", || forest.nodes.iter().flat_map(marks).all(|file| file.exists()).then_some(()));
 
-    // The only copy is where its client is; the leader of the group places it.
+    // The meta leader places the stream's only replica, so find the node that has it.
     let at = |forest: &Forest| {
         let holds = |node: &Node| node.path("jetstream/jetstream/$G/streams/ORDERS").exists();
         forest.nodes.iter().position(holds).expect("one node has it")
@@ -43,10 +43,10 @@ fn who_lost_his_disk_joins_empty_once_a_person_says_so() {
     assert_eq!(told["lost"], json!(["ORDERS"]), "{}", String::from_utf8_lossy(&output.stderr));
     forest.until_well();
     assert_eq!(message_count(&forest.nodes[at], "ORDERS"), 0);
-    // The others have not noticed.
+    // The other engines were not restarted.
     (0..3).filter(|n| *n != at).for_each(|n| until_went_on(&forest.nodes[n]));
 
-    // The disk is back after all: it is not the store of this node any more.
+    // If the old disk comes back, it is no longer accepted as this node's store.
     let node = &mut forest.nodes[at];
     assert_eq!(node.stop(), Some(0));
     let volume = Volume::new(&data).unwrap();

@@ -1,4 +1,4 @@
-//! Certificates that last for a minute, and clocks that are a day off: no route is closed, and nobody is cut off.
+//! Certificate renewal with a one-minute lifetime, and with a clock that is off by 23 hours. No route may be closed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,10 +15,10 @@ use rustix::process::Signal;
 
 use crate::common::cluster::Forest;
 
-/// Longer than an acknowledgement takes on any machine. That nobody is cut off the routes show.
+/// Acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes instead.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The connections between the servers, by their own numbers.
+/// Returns all route connections as `(node id, route id)` pairs.
 fn routes(forest: &Forest) -> BTreeSet<(String, u64)> {
     let of = |node: &Node| {
         let told = http::get((node.ip, 8222).into(), "/routez").unwrap().json();
@@ -32,10 +32,10 @@ fn certificate(node: &Node) -> String {
     node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
 }
 
-/// FOREST_CHAOS=long: ten times.
+/// Waits for one renewal per node, or for ten if `FOREST_CHAOS=long` is set.
 #[test]
 #[ignore = "slow: make test-full"]
-fn certificates_of_a_minute_are_renewed_under_load_and_no_route_is_closed() {
+fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     let server = nats::server();
     let mut forest = Forest::new(&server);
     for n in 1..=3 {
@@ -54,26 +54,26 @@ fn certificates_of_a_minute_are_renewed_under_load_and_no_route_is_closed() {
             until_value("its certificate is renewed", || certificate(node), |now| *now != before);
         }
     }
-    // There are several between two servers, and the last of them may have come since.
+    // Each pair of servers has several routes, and some may have been opened after the first snapshot.
     assert!(routes(&forest).is_superset(&stood), "{}: a route was closed", server.display());
     let published = publisher.stop();
     let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
     assert_eq!(published.sent, published.acknowledged.len());
     assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
-    // Who starts anew shows the latest one, and is let in.
+    // A restarted server presents its latest certificate and is accepted.
     process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
     forest.until_well();
     forest.stop();
 }
 
-/// The library that tells a program another time.
+/// Returns the path of libfaketime.
 fn faketime() -> PathBuf {
     let places = fs::read_dir("/usr/lib").unwrap().flatten();
     let found = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
     found.expect("libfaketime: make test-system installs it")
 }
 
-/// A node whose agent goes by the clock in the file `clock`.
+/// Starts a node whose agent reads its clock offset from the file `clock`.
 fn dreamer(forest: &Forest, clock: &Path) -> Node {
     let node = node("grove-node-2", &forest.server).registry(forest.registry());
     let node = node.env("LD_PRELOAD", faketime().to_str().unwrap());
@@ -83,7 +83,7 @@ fn dreamer(forest: &Forest, clock: &Path) -> Node {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_agent_whose_clock_is_a_day_off_is_cut_off_by_nobody() {
+fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
     let mut forest = Forest::new(&nats::server());
     let clock = forest.share.path().join("clock");
     fs::write(&clock, "+23h").unwrap();

@@ -22,7 +22,7 @@ use crate::common::store_import::{
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_store_of_a_hundred_megabytes_is_carried_into_a_forest_that_others_join() {
+fn store_of_100_mb_is_imported_and_another_node_can_join() {
     let server = nats::server();
     let mut forest = Forest::new(&server);
     let (mut old, before) = old_node(&forest, WHOLE);
@@ -54,7 +54,7 @@ fn a_store_of_a_hundred_megabytes_is_carried_into_a_forest_that_others_join() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_take_over_that_is_killed_at_any_moment_goes_on_when_asked_again() {
+fn import_resumes_when_rerun_after_random_kills() {
     rounds("a take-over", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let forest = Forest::new(server);
@@ -63,7 +63,7 @@ fn a_take_over_that_is_killed_at_any_moment_goes_on_when_asked_again() {
         old.until_reason("engine:process", "standalone_store");
         let mut told = Vec::new();
         for _ in 0..random.random_range(1..5) {
-            // Reading takes tenths of a second, founding seconds.
+            // The export takes a fraction of a second, whereas the bootstrap takes seconds.
             let within = if random.random() { 700 } else { 12_000 };
             let wait = Duration::from_millis(random.random_range(0..within));
             let mut command = old.command(&["take-over"]);
@@ -89,7 +89,7 @@ fn a_take_over_that_is_killed_at_any_moment_goes_on_when_asked_again() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_stream_that_the_forest_has_already_is_nobodys_to_replace() {
+fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     let theirs = Client::connect(&forest.clients());
@@ -127,11 +127,11 @@ fn a_stream_that_the_forest_has_already_is_nobodys_to_replace() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_was_written_to() {
+fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
     let server = nats::server();
     let mut forest = Forest::grown(&server, 1);
     let theirs = Client::connect(&forest.clients());
-    // In the way of one stream, so that the command ends before all is done.
+    // Create a conflict for one stream, so that the import stops before it completes.
     theirs.run(|js| async move {
         make(&js, config("empty")).await;
         js.publish("empty.theirs", "theirs".into()).await.unwrap().await.unwrap();
@@ -157,7 +157,7 @@ fn a_consumer_that_is_not_where_it_was_is_restored_with_its_stream_unless_that_w
     refused(&old, &[], "take_over_conflict");
     // Consumers are restored shortly after their stream.
     until_value("it is restored once more", || theirs.run(contents), |now| now["orders"] == before["orders"]);
-    // What somebody has written to is theirs by now, and so is what they did to its consumers.
+    // Once a client has written to the stream, the import leaves the stream and its consumers alone.
     begin_again();
     theirs.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });
     let told = done(&old, &["--leave-behind", "empty"]);

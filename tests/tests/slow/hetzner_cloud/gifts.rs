@@ -1,5 +1,5 @@
-//! What engines are given on their way from the laptop: values through the forest's secrets, files beside the programs,
-//! nothing of either through the provider.
+//! Launch options in the cloud. Values reach the engines through the forest's secrets, and files through the artifact
+//! store. Neither passes through the provider.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::common::schema::check as fits;
 const VALUE: &str = "gift-of-the-laptop";
 const YAML: &str = "# gift-of-forest.yaml\ntreehouses: {}\n";
 
-/// What programs have the value in their environment.
+/// Returns the names of the processes that have the value in their environment.
 fn programs_with_it() -> Vec<String> {
     let pids = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
     let read = |dir: &Path, name| {
@@ -34,7 +34,7 @@ fn given(command: &mut Command) -> &mut Command {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn engines_are_given_it_by_the_share_and_the_provider_sees_none() {
+fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
     let (cloud, laptop) = behind(Behind::Machine);
     let path = laptop.path("programs");
     fs::create_dir(&path).unwrap();
@@ -72,7 +72,7 @@ fn engines_are_given_it_by_the_share_and_the_provider_sees_none() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn what_only_the_registry_says_is_given_to_nobody() {
+fn grow_refuses_a_launch_file_that_was_injected_into_the_registry() {
     let (cloud, laptop) = well();
     let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
     said(given(&mut laptop.plant(&nats::server(), &args))).exits(0);

@@ -1,4 +1,4 @@
-//! A laptop that dies after a call of the API, whichever, and two laptops at the same moment.
+//! morpheus is killed after an API call, is interrupted with Ctrl-C, or runs on two hosts at once.
 
 use std::process::Command;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::common::cloud::{all_is_there_once, behind, nothing_is_left, well};
 use crate::common::schema::check as fits;
 
-/// Variable with the number of calls between two of those after which a laptop dies; set it to 1 to try every call.
+/// Environment variable that sets the number of API calls between kill points. Set it to 1 to test every call.
 const STRIDE: &str = "FOREST_CLOUD_STRIDE";
 
 fn plant(laptop: &Laptop) -> Command {
@@ -26,8 +26,8 @@ fn teardown(laptop: &Laptop) -> Command {
     laptop.command(&["teardown", "grove", "--yes", "--json"])
 }
 
-/// Runs a command and kills it with -9 once its call number `n` was carried out, before the answer has come; `false`:
-/// it was done before that.
+/// Runs a command and kills it after API call number `n` has taken effect, before the response arrives. Returns `false`
+/// if the command finished first.
 fn killed_after(cloud: &Cloud, n: u64, command: &mut Command) -> bool {
     let before = cloud.api.world().requests;
     let skip = usize::try_from(n).unwrap();
@@ -52,7 +52,7 @@ fn killed_after(cloud: &Cloud, n: u64, command: &mut Command) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_laptop_killed_after_a_call_finishes_when_asked_again() {
+fn plant_and_teardown_complete_when_rerun_after_a_kill() {
     let stride = std::env::var(STRIDE).ok().and_then(|text| text.parse().ok()).unwrap_or(7);
     let (cloud, laptop) = well();
     let (mut calls, mut ends) = (0, [0, 0]);
@@ -77,7 +77,7 @@ fn a_laptop_killed_after_a_call_finishes_when_asked_again() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_laptops_plant_and_grow_at_the_same_moment() {
+fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
     let (cloud, one) = well();
     let other = cloud.laptop();
     let both = |command: &dyn Fn(&Laptop) -> Command, meet: &'static str, calls: usize| {
@@ -89,13 +89,13 @@ fn two_laptops_plant_and_grow_at_the_same_moment() {
         cloud.api.world().rules.clear();
         started.map(|command| ended(command).exits(0))
     };
-    // The one that came first has no firewall yet when the other looks for it.
+    // Hold the firewall creation, so that neither command finds an existing firewall.
     let _ = both(&plant, "/firewalls", 2);
     all_is_there_once(&cloud, 2);
     let _ = both(&|laptop| laptop.command(&["grow", "grove", "--nodes", "2", "--json"]), "/servers", 4);
     all_is_there_once(&cloud, 6);
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 7);
-    // And at the same moment they take it down.
+    // Both tear the forest down concurrently.
     let ends = [&one, &other].map(|laptop| Started::new(&mut teardown(laptop))).map(ended);
     assert!(ends.iter().all(|said| [Some(0), Some(3)].contains(&said.code)), "{ends:?}");
     nothing_is_left(&cloud);
@@ -103,7 +103,7 @@ fn two_laptops_plant_and_grow_at_the_same_moment() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn ctrl_c_leaves_all_as_it_is_and_says_the_two_ways_on() {
+fn ctrl_c_keeps_the_servers_and_prints_how_to_resume_or_tear_down() {
     let (cloud, laptop) = behind(Behind::Nothing);
     let child = Started::new(&mut plant(&laptop));
     until("it waits for its machines", || {

@@ -1,4 +1,4 @@
-//! A forest whose record, machines and entries do not fit together any more, and one under load.
+//! Repair of drift between the forest record, servers and registry entries, and automatic growth under load.
 
 use forest_tests::bounded::Started;
 use forest_tests::cloud::laptop::{agent, ended, said};
@@ -19,7 +19,7 @@ fn planted(nodes: &str) -> (Cloud, Laptop) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn machines_entries_and_members_are_brought_together_again() {
+fn repair_recreates_missing_servers_and_removes_orphans() {
     let (cloud, laptop) = planted("2");
     laptop.run(&["status", "grove"]).exits(0);
     cloud.delete_by_hand("grove-node-2");
@@ -52,7 +52,7 @@ fn machines_entries_and_members_are_brought_together_again() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_repair_that_fails_buys_no_more_nodes() {
+fn failed_repair_creates_no_additional_nodes() {
     let (cloud, laptop) = planted("2");
     cloud.delete_by_hand("grove-node-2");
     cloud.api.inject(Rule::on("POST", "/servers", Fault::Refuse(403, "forbidden")));
@@ -67,7 +67,7 @@ fn a_repair_that_fails_buys_no_more_nodes() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_name_that_something_else_has_is_not_recorded() {
+fn grow_records_nothing_if_the_server_name_is_taken() {
     let (cloud, laptop) = planted("1");
     cloud.api.put_server("grove-node-2");
     let before = cloud.registry()["forests"]["grove"].clone();
@@ -82,7 +82,7 @@ fn a_name_that_something_else_has_is_not_recorded() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_loaded_forest_grows_by_itself_once_and_no_further_than_it_may() {
+fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
     let (cloud, laptop) = well();
     cloud.behind(Behind::Canned(Canned::well().with_cpu(95.0)));
     said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
@@ -109,14 +109,14 @@ fn a_loaded_forest_grows_by_itself_once_and_no_further_than_it_may() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_that_find_the_load_too_high_at_the_same_moment_add_one_node() {
+fn concurrent_auto_grows_add_only_one_node() {
     let (cloud, laptop) = well();
     cloud.behind(Behind::Canned(Canned::well().with_cpu(95.0)));
     said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
     cloud.register("grove");
     let other = cloud.laptop();
     let both = [&laptop, &other].map(|laptop| {
-        // The other one has planted nothing, and says itself what new nodes are to run.
+        // The second CLI host did not plant the forest, so it must name the binaries for new nodes.
         let mut grow = laptop.command(&["grow", "grove", "--auto", "--agent-binary"]);
         Started::new(grow.arg(agent()).arg("--engine-binary").arg(nats::server()))
     });

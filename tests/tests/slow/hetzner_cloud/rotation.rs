@@ -1,5 +1,5 @@
-//! Credentials of a forest in the cloud are replaced by a laptop that reaches registry and secrets through WebDAV, and
-//! the nodes by their addresses.
+//! Credential rotation in a cloud forest. morpheus reaches the registry and secrets over WebDAV, and the nodes at their
+//! addresses.
 
 use std::fs;
 
@@ -20,7 +20,7 @@ fn record(cloud: &Cloud) -> Record {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_forest_in_the_cloud_is_rotated_through_webdav() {
+fn cloud_forest_credentials_are_rotated_over_webdav() {
     let (cloud, laptop) = behind(Behind::Machine);
     let planted = laptop.plant(&nats::server(), &["medium", "--name", "grove", "--json"]);
     forest_tests::cloud::laptop::said(&mut { planted }).exits(0);

@@ -1,4 +1,5 @@
-//! From a token alone to a configuration that works, and to a forest: a Storage Box is found, opened or ordered, once.
+//! `morpheus init cloud` turns an API token into a working config. It reuses or orders a Storage Box, and never orders
+//! two.
 
 use std::fs;
 
@@ -14,11 +15,11 @@ use crate::common::cloud::{behind, well};
 
 const CONFIG: &str = "fresh.yaml";
 
-/// A laptop that has nothing but a token.
+/// A CLI host that has only an API token.
 struct Newcomer<'a>(&'a Cloud, &'a Laptop);
 
 impl<'a> Newcomer<'a> {
-    /// The project is empty.
+    /// Removes all Storage Boxes from the project.
     fn new(cloud: &'a Cloud, laptop: &'a Laptop) -> Self {
         cloud.api.without_boxes();
         Self(cloud, laptop)
@@ -43,7 +44,7 @@ impl<'a> Newcomer<'a> {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_token_and_two_commands_make_a_forest_of_three() {
+fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
     let (cloud, laptop) = behind(Behind::Machine);
     let newcomer = Newcomer::new(&cloud, &laptop);
     let asked = newcomer.run(&["init", "cloud"]).exits(2);
@@ -62,7 +63,7 @@ fn a_token_and_two_commands_make_a_forest_of_three() {
     newcomer.run(&["init", "cloud", "--yes"]).exits(1);
 
     newcomer.bare(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
-    // A node that is well may warn for a moment on a loaded machine.
+    // Under load, a healthy node may briefly report a warning.
     until_value("all are well", || newcomer.run(&["status", "grove"]), |said| said.code == Some(0));
     assert_eq!(newcomer.accounts().len(), 4, "each node has one as well");
     newcomer.run(&["teardown", "grove", "--yes"]).exits(0);
@@ -72,7 +73,7 @@ fn a_token_and_two_commands_make_a_forest_of_three() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_that_is_cut_short_at_any_call_goes_on_and_orders_nothing_twice() {
+fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
     let (cloud, laptop) = well();
     let newcomer = Newcomer::new(&cloud, &laptop);
     let mut cut = 0;
@@ -85,7 +86,7 @@ fn one_that_is_cut_short_at_any_call_goes_on_and_orders_nothing_twice() {
             break;
         }
         cut += 1;
-        // And where the answer alone is lost.
+        // Also test a call that takes effect but whose response is lost.
         cloud.api.inject(Rule::next(Fault::Lost).after(calls));
     }
     assert!(cut > 3 && newcomer.boxes().len() == 1, "{cut}");
@@ -100,7 +101,7 @@ fn one_that_is_cut_short_at_any_call_goes_on_and_orders_nothing_twice() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_persons_own_is_opened_only_when_he_says_so() {
+fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     let (cloud, laptop) = behind(Behind::Canned(Canned::well()));
     let newcomer = Newcomer::new(&cloud, &laptop);
     let host = cloud.api.world().storage.1.clone();

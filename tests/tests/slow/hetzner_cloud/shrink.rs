@@ -1,5 +1,5 @@
-//! A forest in the cloud gets smaller: its nodes leave by their own agents, over an ssh that leads into their namespaces,
-//! and their machines go.
+//! Shrinking a cloud forest: morpheus runs `leave` on each node over SSH, which enters the node's namespaces, and then
+//! deletes its server.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use crate::common::cloud::{behind, names, well};
 use crate::common::schema::check as fits;
 
-/// Three real nodes, one cluster.
+/// Plants three real nodes and waits until they form one cluster.
 fn grove() -> (Cloud, Laptop) {
     let (cloud, laptop) = behind(Behind::Machine);
     said(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
     cloud.open_to(&laptop);
-    // The witness leaves once there are real nodes enough.
+    // The witness leaves once there are enough nodes.
     until_value(
         "the three are one cluster",
         || laptop.run(&["status", "grove", "--json"]).json(),
@@ -31,7 +31,7 @@ fn grove() -> (Cloud, Laptop) {
     (cloud, laptop)
 }
 
-/// The forest is these nodes, all well, and nothing is there of others.
+/// Asserts that the forest is healthy and consists of exactly `nodes`, with no orphans. Returns the status.
 #[track_caller]
 fn consists_of(cloud: &Cloud, laptop: &Laptop, nodes: &[&str]) -> Value {
     let status = until_value(
@@ -49,7 +49,7 @@ fn consists_of(cloud: &Cloud, laptop: &Laptop, nodes: &[&str]) -> Value {
     status
 }
 
-/// What the share answers to somebody who knows what this node was told.
+/// Returns the HTTP status that the share gives to a request with a node's credentials.
 fn opens(cloud: &Cloud, laptop: &Laptop, account: &Account) -> String {
     let url = format!("https://{}/registry.json", cloud.storage.accounts_host());
     laptop.fetches(&url, &format!("{}:{}", account.username, account.password))
@@ -57,7 +57,7 @@ fn opens(cloud: &Cloud, laptop: &Laptop, account: &Account) -> String {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn nodes_leave_and_their_machines_go() {
+fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     let (cloud, laptop) = grove();
     let known = cloud.account("grove-node-1");
     assert_eq!(opens(&cloud, &laptop, &known), "200");
@@ -66,7 +66,7 @@ fn nodes_leave_and_their_machines_go() {
     laptop.run(&["shrink", "grove", "grove-node-2"]).exits(2);
     let all = ["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3", "--yes", "--json"];
     assert_eq!(laptop.run(&all).exits(1).json()["error"]["reason"], "leave_last_node");
-    // The founder, while its machine cannot be deleted at first.
+    // Remove the founder. The first attempt to delete its server fails.
     cloud.api.inject(Rule::on("DELETE", "/servers", Fault::Refuse(403, "forbidden")));
     let shrink = ["shrink", "grove", "grove-node-1", "--yes", "--json"];
     let failed = laptop.run(&shrink).exits(1).json();
@@ -88,7 +88,7 @@ fn nodes_leave_and_their_machines_go() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_that_is_dead_is_given_up_by_force_alone() {
+fn dead_node_is_removed_only_with_force() {
     let (cloud, laptop) = grove();
     cloud.crash("grove-node-3");
     let shrink =
@@ -98,7 +98,7 @@ fn one_that_is_dead_is_given_up_by_force_alone() {
     assert_eq!(refused["error"]["reason"], "ssh_failed");
     assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
     assert_eq!(cloud.api.world().all("servers").len(), 3);
-    // One that is new cannot reach it either, and is no worse for that.
+    // Growing succeeds although the new node cannot reach the dead one.
     laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
     cloud.open_to(&laptop);
     shrink(&["--force"]).exits(0);
@@ -107,20 +107,20 @@ fn one_that_is_dead_is_given_up_by_force_alone() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_laptop_killed_in_the_middle_finishes_when_asked_again() {
+fn shrink_completes_when_rerun_after_a_kill() {
     let (cloud, laptop) = grove();
     let args = ["shrink", "grove", "grove-node-2", "--yes", "--json"];
     let mut command = Started::new(&mut laptop.command(&args));
     random_moment(Duration::from_secs(6));
     let _ = command.kill();
-    // Gone already, if it was quicker than its end.
+    // The node is unknown if the first run finished before it was killed.
     laptop.run(&args).exits_or(0, "node_unknown");
     consists_of(&cloud, &laptop, &["grove-node-1", "grove-node-3"]);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_that_never_came_costs_nothing_when_it_is_given_up() {
+fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
     let (cloud, laptop) = well();
     said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
     cloud.open_to(&laptop);

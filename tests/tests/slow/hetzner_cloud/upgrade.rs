@@ -1,4 +1,5 @@
-//! The nodes of a forest in the cloud go over to newer programs: by way of the share, by their own agents, one at a time.
+//! Upgrading a cloud forest: binaries are distributed through the share, and the agents install them one node at a
+//! time.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::common::cloud::{behind, names};
 use crate::common::schema::check as fits;
 
-/// Two real nodes of the oldest server, and the newest one.
+/// Plants two real nodes with the oldest supported nats-server. Also returns the path of the newest one.
 fn grove() -> (Cloud, Laptop, String) {
     let new = &nats::server();
     let old = &nats::oldest_supported();
@@ -23,7 +24,7 @@ fn grove() -> (Cloud, Laptop, String) {
     (cloud, laptop, new.to_str().unwrap().to_owned())
 }
 
-/// All are well; what each node tells of its engine.
+/// Waits until the forest is healthy and returns each node's engine report.
 #[track_caller]
 fn engines(laptop: &Laptop) -> Vec<Value> {
     let status = until_value(
@@ -35,7 +36,7 @@ fn engines(laptop: &Laptop) -> Vec<Value> {
     nodes.iter().map(|node| node["health"]["engine"].clone()).collect()
 }
 
-/// The engines' processes, as their agents have them on record: a laptop is told of none.
+/// Returns the engine pids from the agents' pid records, because remote callers are not shown pids.
 fn pids(cloud: &Cloud) -> Vec<u64> {
     let mut pids = Vec::new();
     cloud.each_machine(|machine| {
@@ -50,7 +51,7 @@ fn runs_the_newest(engine: &Value) -> bool {
     engine["version"] == nats::NEWEST_VERSION
 }
 
-/// What is recorded lies on the share, and nothing else.
+/// Asserts that the share holds exactly the binaries in the forest record.
 #[track_caller]
 fn share_has_what_runs(cloud: &Cloud) {
     let programs = &cloud.registry()["forests"]["grove"]["programs"];
@@ -59,7 +60,7 @@ fn share_has_what_runs(cloud: &Cloud) {
     recorded.sort_unstable();
     let files = std::fs::read_dir(cloud.storage.root().join("morpheus/bin")).unwrap();
     let mut files: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
-    // An upload that was cut short is cleared away after a day.
+    // Partial uploads are only cleaned up after a day.
     files.retain(|name| !name.starts_with(".part."));
     files.sort_unstable();
     assert_eq!(files, recorded);
@@ -67,7 +68,7 @@ fn share_has_what_runs(cloud: &Cloud) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn nodes_go_over_to_newer_programs_one_at_a_time() {
+fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
     let (cloud, laptop, new) = grove();
     let before = engines(&laptop);
     assert!(!before.iter().any(runs_the_newest), "{before:?}");
@@ -79,7 +80,7 @@ fn nodes_go_over_to_newer_programs_one_at_a_time() {
     assert_eq!(refused.json()["error"]["reason"], "program_architecture");
     assert!(!engines(&laptop).iter().any(runs_the_newest));
 
-    // One that differs, as a newer one would.
+    // Simulate a newer agent with a binary that has a different digest.
     let agent = laptop.path("newer-agent");
     let mut bytes = std::fs::read(agent_binary()).unwrap();
     let args = ["upgrade", "grove", "--agent", agent.to_str().unwrap(), "--json"];
@@ -99,18 +100,18 @@ fn nodes_go_over_to_newer_programs_one_at_a_time() {
     assert!(after.iter().all(runs_the_newest), "{after:?}");
     assert_eq!(cloud.registry()["forests"]["grove"]["upgrading"], json!(null));
     share_has_what_runs(&cloud);
-    // Nothing is left to be done.
+    // A second run changes nothing.
     laptop.run(&args).exits(0);
     engines(&laptop);
     assert_eq!(pids(&cloud), run);
-    // New nodes have it from the start.
+    // New nodes start with the upgraded engine.
     laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
     assert_eq!(engines(&laptop).iter().filter(|engine| runs_the_newest(engine)).count(), 3);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_laptop_killed_in_the_middle_of_an_upgrade_goes_on_when_asked_again() {
+fn upgrade_completes_when_rerun_after_a_kill() {
     let (cloud, laptop, new) = grove();
     let args = ["upgrade", "grove", "--engine", &new];
     for _ in 0..2 {

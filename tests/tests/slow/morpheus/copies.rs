@@ -1,4 +1,4 @@
-//! Forests whose programs come from a clone that is gone.
+//! Local forests keep working after the directory that their binaries came from is deleted.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::common::laptop::kill;
 use crate::common::laptop::{Laptop, names};
 use crate::common::schema;
 
-/// A clone with both programs in it.
+/// Creates a directory that holds both binaries, like a source checkout. Returns it and the paths of the binaries.
 fn clone(laptop: &Laptop) -> (PathBuf, [PathBuf; 2]) {
     let dir = laptop.state.path().join("clone");
     fs::create_dir(&dir).unwrap();
@@ -28,7 +28,7 @@ fn options(programs: &[PathBuf; 2]) -> [&str; 4] {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_forest_outlives_the_clone_that_it_came_from() {
+fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
     let mut laptop = Laptop::new();
     let (dir, programs) = clone(&laptop);
     laptop.engine.clone_from(&programs[1]);
@@ -56,7 +56,7 @@ fn repair_replaces_lost_binaries_with_the_named_ones() {
     assert!(told["error"]["message"].as_str().unwrap().contains("--agent-binary FILE"), "{told:#}");
     let repaired = laptop.done(&[&["grow", "grove", "--repair"], &options(&replacements)[..]].concat());
     schema::check("grow", &repaired);
-    // The node that ran on has them too, for the next time, and says that its server is the one of before.
+    // The node that kept running gets the new binaries too, and reports that its server needs a restart.
     until("it is told", || {
         let status = laptop.run(&["status", "grove"]).1.to_string();
         status.contains("engine_restart_needed").then_some(())

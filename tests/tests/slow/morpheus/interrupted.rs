@@ -17,11 +17,11 @@ use crate::common::streams::{none_lost, orders};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_upgrade_that_goes_on_brings_back_who_is_away_before_it_touches_who_serves() {
+fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.upgrades_in_vain("grove-node-1", "5");
-    // Not what its agent starts for a moment, again and again: a test (`-t`) of the configuration for the other server.
+    // Exclude the short-lived `-t` processes with which the agent repeatedly validates the config for the new binary.
     let serves = |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
     let first = || laptop.processes().into_iter().filter(|(_, line)| serves(line)).collect::<Vec<_>>();
     let before = first();
@@ -29,7 +29,7 @@ fn an_upgrade_that_goes_on_brings_back_who_is_away_before_it_touches_who_serves(
     for pid in laptop.of_node("grove-node-2") {
         signal(pid, Signal::KILL);
     }
-    // One that cannot run still brings nobody back, and the one that serves is left alone.
+    // The broken binary cannot restore the dead node, so the running server is left alone.
     laptop.upgrades_in_vain("grove-node-2", "2");
     assert_eq!(first(), before);
     let server = laptop.engine.to_str().unwrap();
@@ -42,7 +42,7 @@ fn an_upgrade_that_goes_on_brings_back_who_is_away_before_it_touches_who_serves(
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_shrink_that_is_killed_again_and_again_is_finished_when_asked_again() {
+fn shrink_completes_without_data_loss_after_repeated_kills() {
     rounds("a shrink", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
         let laptop = Laptop::new();
@@ -62,7 +62,7 @@ fn a_shrink_that_is_killed_again_and_again_is_finished_when_asked_again() {
             told.push(format!("killed after {} ms", wait.as_millis()));
         }
         let (code, end) = laptop.run(&["shrink", "grove", &leaver]);
-        // It may have been quicker than its last end.
+        // The last killed run may already have finished.
         assert!(code == Some(0) || end["error"]["reason"] == "node_unknown", "{end:#}");
         laptop.well("grove", 2);
         let published = publisher.stop();
@@ -74,10 +74,10 @@ fn a_shrink_that_is_killed_again_and_again_is_finished_when_asked_again() {
     });
 }
 
-/// Each round: the command is killed three times, and so is a server of a node; asked again, it comes to its end.
+/// Each round kills the command three times and one node's server once. A rerun must then complete the upgrade.
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_upgrade_that_is_killed_again_and_again_is_finished_when_asked_again() {
+fn upgrade_completes_without_data_loss_after_repeated_kills() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
     rounds("an upgrade", (3, 30), |seed, _| {

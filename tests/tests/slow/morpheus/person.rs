@@ -1,4 +1,4 @@
-//! A person at a terminal: Ctrl-C, what stands on the screen in the end, and colours.
+//! Behaviour on a terminal: Ctrl-C, the final screen contents, and colours.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
@@ -16,7 +16,7 @@ use crate::common::schema::check;
 
 const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
 
-/// `command` with this terminal as its own, so that its keys are signals.
+/// Wraps `command` so that the test terminal is its controlling terminal and Ctrl-C sends a signal.
 fn at_its_own(command: &Command) -> Command {
     let mut own = Command::new("setsid");
     own.arg("-c").arg(command.get_program()).args(command.get_args()).env("TERM", "xterm");
@@ -24,7 +24,7 @@ fn at_its_own(command: &Command) -> Command {
     own
 }
 
-/// No spinner stands there any more.
+/// Asserts that no spinner is left on the screen.
 #[track_caller]
 fn is_tidy(lines: &[String]) {
     let spins = |c: char| ('\u{2800}'..='\u{28ff}').contains(&c);
@@ -33,7 +33,7 @@ fn is_tidy(lines: &[String]) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn ctrl_c_leaves_two_ways_on_and_a_planting_a_tidy_screen() {
+fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() {
     let laptop = Laptop::new();
     let engine = laptop.engine.to_str().unwrap().to_owned();
     let words =
@@ -43,11 +43,11 @@ fn ctrl_c_leaves_two_ways_on_and_a_planting_a_tidy_screen() {
     plant.interrupts();
     let (status, shown) = plant.ended();
     assert_eq!(status.signal(), Some(2), "{shown}");
-    // The terminal's own ^C may have pushed a spinner's line out of reach.
+    // The echoed `^C` may have moved the cursor so that a spinner line could not be erased.
     let lines = screen::left(&shown);
     let said = |text: &str| lines.iter().any(|line| line == text);
     assert!(said("interrupted: what was started of forest grove goes on by itself"), "{lines:#?}");
-    // It may be longer than the screen is wide.
+    // The line may wrap.
     assert!(lines.concat().contains(&format!("to go on:  morpheus {}", words.join(" "))), "{lines:#?}");
     assert!(said("to undo:   morpheus teardown grove"), "{lines:#?}");
 
@@ -66,7 +66,7 @@ fn ctrl_c_leaves_two_ways_on_and_a_planting_a_tidy_screen() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_forest_is_watched_until_ctrl_c() {
+fn status_watch_shows_changes_until_ctrl_c() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = Terminal::start(&mut at_its_own(&laptop.plain(&["status", "grove", "--watch"])));
@@ -84,7 +84,7 @@ fn a_forest_is_watched_until_ctrl_c() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_forest_is_watched_live_at_a_terminal_and_by_lines_elsewhere() {
+fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = Terminal::start(&mut at_its_own(&laptop.plain(&["watch", "grove"])));
@@ -114,7 +114,7 @@ fn a_forest_is_watched_live_at_a_terminal_and_by_lines_elsewhere() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn colours_are_a_terminals_and_nobodys_who_wants_none() {
+fn terminal_output_is_coloured_unless_no_color_is_set() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let config = laptop.state.path().join("morpheus/local/forests/grove/grove-node-1/agent.yaml");

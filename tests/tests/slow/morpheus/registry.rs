@@ -1,4 +1,4 @@
-//! A registry of this machine that was lost, or replaced by an old copy: the nodes know it still.
+//! A local registry that is deleted or rolled back is restored from the nodes' cached copies.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ impl Laptop {
         serde_json::from_slice::<Value>(&text).unwrap_or_default()["forests"]["grove"].take()
     }
 
-    /// Agents and engines; a witness goes while nobody touches anything.
+    /// Returns the agents and engines. The witness is excluded because it can stop on its own.
     fn serving(&self) -> Vec<(u32, String)> {
         self.processes().into_iter().filter(|(_, line)| !line.contains("witness.conf")).collect()
     }
@@ -26,12 +26,12 @@ impl Laptop {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_registry_that_is_gone_comes_back_from_the_nodes_and_no_planting_touches_them() {
+fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     let (before, agents) = (laptop.recorded(), laptop.serving());
     let secrets = laptop.state.path().join("morpheus/local/secrets/grove.json");
-    // The witness may be on its way out still, which is recorded there, too.
+    // Compare only these keys, because the witness may still be leaving, which changes the same file.
     let credentials = || {
         let text: Value = serde_json::from_slice(&fs::read(&secrets).unwrap()).unwrap();
         ["founding", "route", "sys", "authority"].map(|key| text[key].clone())
@@ -42,13 +42,13 @@ fn a_registry_that_is_gone_comes_back_from_the_nodes_and_no_planting_touches_the
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &json!("name_taken")), "{refused:#}");
     assert_eq!(laptop.done(&["list"])["forests"][0]["nodes"], 3);
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
-    // The nodes may not have noticed yet that it is gone.
+    // The nodes may not have detected the deletion yet.
     let is_back = |members: &Value| *members == before["members"];
     until_value("the record is back", || laptop.recorded()["members"].clone(), is_back);
     assert_eq!(laptop.serving(), agents);
     assert_eq!(credentials(), known);
 
-    // Also where nothing runs, as after a reboot.
+    // Recovery also works when no process is running, as after a reboot.
     crate::common::laptop::kill(&laptop, "");
     laptop.registry_files().iter().for_each(|file| drop(fs::remove_file(file)));
     laptop.done(&["grow", "grove", "--repair"]);
@@ -59,7 +59,7 @@ fn a_registry_that_is_gone_comes_back_from_the_nodes_and_no_planting_touches_the
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_old_registry_revives_no_node_that_has_left() {
+fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     let old = laptop.registry_files().map(|file| fs::read(file).unwrap());
@@ -74,7 +74,7 @@ fn an_old_registry_revives_no_node_that_has_left() {
     }
     laptop.done(&["grow", "grove", "--repair"]);
     laptop.well("grove", 2);
-    // Nothing had to be repaired: then it is the agents that write down what they know.
+    // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_right = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);
     let record = until_value("the record is right again", || laptop.recorded(), is_right);
     assert!(record["removed"]["grove-node-3"].is_string(), "{record:#}");

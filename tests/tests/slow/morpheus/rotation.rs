@@ -1,4 +1,4 @@
-//! Credentials are replaced while a forest serves: no publish fails, and whoever has only the old ones stays out.
+//! Credential rotation in a running forest: no publish fails, and the old credentials are rejected afterwards.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use crate::common::laptop::Laptop;
 use crate::common::schema::check;
 
-/// As long as NATS clients usually wait for an acknowledgement.
+/// The usual acknowledgement timeout of NATS clients.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Laptop {
@@ -39,19 +39,19 @@ impl Laptop {
         Secrets::parse(&fs::read(file).unwrap()).unwrap().record().unwrap().clone()
     }
 
-    /// The processes of one node.
+    /// Returns the pids of one node's processes.
     pub(super) fn of_node(&self, node: &str) -> Vec<u32> {
         let dir = format!("/{node}/");
         self.processes().into_iter().filter(|(_, line)| line.contains(&dir)).map(|(pid, _)| pid).collect()
     }
 
-    /// All files of laptop and nodes in which one of these passwords stands.
+    /// Returns all files of the CLI and the nodes that contain one of these passwords.
     fn files_with(&self, credentials: [&Credentials; 2]) -> Vec<String> {
         files_with(self.state.path(), &credentials.map(|credentials| credentials.password.expose()))
     }
 }
 
-/// The routes that stand, by the servers' own numbers.
+/// Returns the ids of each server's open routes.
 fn routes(monitors: &[SocketAddr]) -> BTreeMap<SocketAddr, Vec<u64>> {
     let of = |at: &SocketAddr| {
         let routez = http::get(*at, "/routez").unwrap().json();
@@ -63,13 +63,13 @@ fn routes(monitors: &[SocketAddr]) -> BTreeMap<SocketAddr, Vec<u64>> {
     monitors.iter().map(of).collect()
 }
 
-/// Does the server at this cluster port take a route by these credentials? As a server's own first words.
+/// Returns whether the server at cluster address `at` accepts a route handshake with these credentials.
 fn takes_route(at: SocketAddr, record: &Record, credentials: &Credentials) -> bool {
-    // A server gives a stranger two seconds, and one of the two may be off the processor for longer.
+    // Retry, because the server's authentication timeout is two seconds and either side may be descheduled for longer.
     until(&format!("{at} says whether it takes a route"), || answer_to_route(at, record, credentials))
 }
 
-/// `None`: it says nothing to the point.
+/// Attempts one route handshake. Returns `None` if the result is inconclusive.
 fn answer_to_route(at: SocketAddr, record: &Record, credentials: &Credentials) -> Option<bool> {
     let mut stream = route::dial(at, record, PATIENCE).ok()?;
     let Credentials { user, password } = credentials;
@@ -86,7 +86,7 @@ fn answer_to_route(at: SocketAddr, record: &Record, credentials: &Credentials) -
     None
 }
 
-/// Does it take a client by these?
+/// Returns whether the server accepts a client with these credentials.
 fn takes_client(at: SocketAddr, credentials: &Credentials) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     until(&format!("{at} says whether it takes a client"), || {
@@ -100,7 +100,7 @@ fn takes_client(at: SocketAddr, credentials: &Credentials) -> bool {
     })
 }
 
-/// One stream with a copy on every node, and one on each node alone.
+/// Creates one stream with three replicas, and a single-replica stream on each node.
 fn streams(client: &Client) {
     let stream = |name: &'static str, replicas, tag: Option<String>| stream::Config {
         name: name.to_owned(),
@@ -117,7 +117,7 @@ fn streams(client: &Client) {
     });
 }
 
-/// A client at each server, and at each the streams of all.
+/// Starts a publisher for each combination of server and stream.
 fn publishers(clients: &[SocketAddr]) -> Vec<Publisher> {
     let subjects = ["all.new", "one.new", "two.new", "three.new"];
     let all = clients.iter().flat_map(|at| subjects.map(|subject| (*at, subject)));
@@ -140,7 +140,7 @@ fn none_failed(publishers: Vec<Publisher>, what: &str) {
     assert_eq!(lost, 0, "{what}: acknowledgements were lost");
 }
 
-/// Old credentials are refused by every server and are kept in no file; new ones are taken.
+/// Asserts that every server rejects the old credentials and accepts the new ones, and that no file has the old ones.
 #[track_caller]
 fn only_new_ones_hold(laptop: &Laptop, clients: &[SocketAddr], clusters: &[SocketAddr], old: &Record) {
     let new = laptop.record();
@@ -152,10 +152,10 @@ fn only_new_ones_hold(laptop: &Laptop, clients: &[SocketAddr], clusters: &[Socke
         assert!(!takes_route(*at, &new, &old.route), "{at} takes a route by the old password");
         assert!(takes_route(*at, &new, &new.route), "{at} takes none by the new one");
     }
-    // For the milliseconds that a server reads its configuration again, its routes' old URLs may stand in that.
+    // The old route URLs can appear in a config file for a few milliseconds during a reload.
     until("no file has the old ones", || laptop.files_with([&old.route, &old.sys]).is_empty().then_some(()));
     for file in laptop.files_with([&new.route, &new.sys]) {
-        // One that was only passing is gone by now.
+        // A temporary file may be gone by now.
         let Ok(found) = fs::metadata(&file) else { continue };
         assert_eq!(found.permissions().mode() & 0o077, 0, "{file}");
     }
@@ -163,7 +163,7 @@ fn only_new_ones_hold(laptop: &Laptop, clients: &[SocketAddr], clusters: &[Socke
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn no_publish_fails_while_the_credentials_are_replaced() {
+fn no_publish_fails_during_credential_rotation() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
@@ -171,7 +171,7 @@ fn no_publish_fails_while_the_credentials_are_replaced() {
         (laptop.addresses("grove", 4222), laptop.addresses("grove", 6222), laptop.addresses("grove", 8222));
     streams(&Client::connect(&clients));
     let (pids, stood) = (laptop.engines(), routes(&monitors));
-    // Twice: what the first has left in the servers must not harm the second.
+    // Rotate twice, because state that the first rotation leaves in the servers must not break the second.
     for n in 1..=2 {
         let old = laptop.record();
         let publishers = publishers(&clients);
@@ -183,14 +183,14 @@ fn no_publish_fails_while_the_credentials_are_replaced() {
         only_new_ones_hold(&laptop, &clients, &clusters, &old);
     }
     laptop.went_on(&pids);
-    // Those to the witness, which may have left meanwhile, are gone.
+    // Only a subset must remain, because the routes to the witness are gone if it has left.
     for (at, rids) in routes(&monitors) {
         assert!(
             rids.len() >= 2 && rids.iter().all(|rid| stood[&at].contains(rid)),
             "{at}: {rids:?}, {stood:?}"
         );
     }
-    // A node more comes in by the new ones, and a server that starts anew does.
+    // A new node and a restarted server both connect with the new credentials.
     laptop.done(&["grow", "grove", "--nodes", "1"]);
     laptop.well("grove", 4);
     let restarts = laptop.engines()[1].as_u64().unwrap();
@@ -202,7 +202,7 @@ fn no_publish_fails_while_the_credentials_are_replaced() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_node_and_its_witness_are_rotated() {
+fn rotation_covers_a_single_node_and_its_witness() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     laptop.well("grove", 1);
@@ -229,7 +229,7 @@ fn one_node_and_its_witness_are_rotated() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn killed_at_any_moment_it_goes_on_with_the_same_rotation() {
+fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
@@ -242,7 +242,7 @@ fn killed_at_any_moment_it_goes_on_with_the_same_rotation() {
         let _ = command.kill();
         let left = laptop.record();
         println!("round {round}: killed at {:?}, under way: {}", left.progress(), left.is_rotating);
-        // One that was through by then is not begun again.
+        // Do not rerun a rotation that had already finished.
         if left.is_rotating || left.progress().epoch < round {
             laptop.done(&["rotate-secrets", "grove"]);
         }
@@ -256,14 +256,14 @@ fn killed_at_any_moment_it_goes_on_with_the_same_rotation() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_node_that_is_away_is_named_and_comes_back_in() {
+fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     laptop.members("grove");
     let (clients, clusters) = (laptop.addresses("grove", 4222), laptop.addresses("grove", 6222));
     let old = laptop.record();
     let node = "grove-node-3";
-    // It is away from the beginning: nothing is changed.
+    // If the node is down from the start, nothing is changed.
     laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
     let (code, told) = laptop.run(&["rotate-secrets", "grove"]);
     let error = &told["error"];
@@ -273,7 +273,7 @@ fn a_node_that_is_away_is_named_and_comes_back_in() {
     assert!(!laptop.record().is_rotating);
     laptop.done(&["grow", "grove", "--repair"]);
     laptop.members("grove");
-    // It goes in the middle.
+    // The node goes down during the rotation.
     let mut command = laptop.start(&["rotate-secrets", "grove", "--timeout", "8"]);
     until("a rotation has begun", || laptop.record().is_rotating.then_some(()));
     laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));

@@ -14,7 +14,7 @@ use crate::common::laptop::{Laptop, names};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_forests_of_three_side_by_side() {
+fn two_local_forests_run_independently() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     for node in laptop.done(&["status", "grove"])["nodes"].as_array().unwrap() {
@@ -38,11 +38,11 @@ fn two_forests_of_three_side_by_side() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_laptop_killed_in_the_middle_finishes_when_asked_again() {
+fn plant_grow_repair_and_teardown_complete_when_rerun_after_a_kill() {
     let laptop = Laptop::new();
     laptop.interrupted(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
-    // Sooner than any node can join.
+    // Kill the command before any node can have joined.
     laptop.interrupted(&["grow", "grove", "--nodes", "2"], Duration::from_millis(300));
     let grown = names("grove", 1..=5);
     assert_eq!(laptop.members("grove"), grown);
@@ -51,7 +51,7 @@ fn a_laptop_killed_in_the_middle_finishes_when_asked_again() {
     let mut child = laptop.start(&["teardown", "grove"]);
     random_moment(Duration::from_secs(2));
     let _ = child.kill();
-    // Gone already, if it was quicker than its end.
+    // The forest is unknown if the first run finished before it was killed.
     let (code, value) = laptop.run(&["teardown", "grove"]);
     assert!(matches!(code, Some(0 | 3)), "{value:#}");
     assert_eq!(laptop.processes(), []);
@@ -60,7 +60,7 @@ fn a_laptop_killed_in_the_middle_finishes_when_asked_again() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn on_a_terminal_a_person_is_asked_before_a_node_is_added_and_before_all_goes() {
+fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     let ip = laptop.done(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
@@ -75,7 +75,7 @@ fn on_a_terminal_a_person_is_asked_before_a_node_is_added_and_before_all_goes() 
             let load = laptop.done(&["grow", "grove", "--threshold", "0"]);
             (load["cpu_high"] == true).then_some(())
         });
-        // Nobody is asked where the server had nothing to do in the second that it tells of.
+        // Retry, because there is no prompt if the server was idle during the second that it sampled.
         let words = ["grow", "grove", "--threshold", "0", "--timeout", "5m"];
         let mut grow = until("a person is asked", || {
             let mut grow = Terminal::start(&mut laptop.plain(&words));
@@ -101,7 +101,7 @@ fn on_a_terminal_a_person_is_asked_before_a_node_is_added_and_before_all_goes() 
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn everything_killed_comes_back_by_repair() {
+fn repair_restarts_a_forest_after_all_processes_are_killed() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     for (pid, _) in laptop.processes() {
@@ -114,7 +114,7 @@ fn everything_killed_comes_back_by_repair() {
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
     laptop.done(&["teardown", "grove"]);
     assert_eq!(laptop.processes(), []);
-    // Nor are its credentials left, so that the name can be used again.
+    // Teardown also deletes the credentials, so that the name can be reused.
     assert!(!laptop.state.path().join("morpheus/local/secrets").exists());
     laptop.done(&["plant", "local", "small", "--name", "grove"]);
     laptop.done(&["teardown", "grove"]);

@@ -15,7 +15,7 @@ use crate::common::laptop::Laptop;
 
 const MESSAGES: u64 = 400;
 
-/// One copy and three, compressed and not.
+/// `(name, replicas, compressed)` for each test stream.
 const STREAMS: [(&str, usize, bool); 4] =
     [("one", 1, false), ("one-small", 1, true), ("three", 3, false), ("three-small", 3, true)];
 
@@ -32,14 +32,14 @@ fn fill(client: &Client) {
             make(&js, config).await;
             for number in 0..MESSAGES {
                 let text = format!("{number} {}", "the same again and again ".repeat(20));
-                // Not every server knows a new stream at once.
+                // Retry, because a new stream is not immediately known to every server.
                 while js.publish(format!("{name}.new"), text.clone().into()).await.unwrap().await.is_err() {}
             }
         }
     });
 }
 
-/// How many messages can be read of each stream.
+/// Returns the number of readable messages in each stream.
 fn messages(client: &Client) -> BTreeMap<&'static str, u64> {
     client.run(|js| async move {
         let mut found = BTreeMap::new();
@@ -62,7 +62,7 @@ fn all_are_there(client: &Client, when: &str) {
     until_value(&format!("all messages are there: {when}"), || messages(client), |found| *found == whole);
 }
 
-/// A forest that `from` wrote is given `to`; what became of it.
+/// Plants a forest on version `from`, switches it to `to`, checks the data, and returns a summary.
 fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
     let mut laptop = Laptop::new();
     laptop.engine = old.to_owned();
@@ -92,7 +92,7 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
         }
         Succession::Downward(_) => {
             is_refused(upgrade(new, &[]), "--downgrade");
-            // Servers before 2.14 know no such stream.
+            // Servers before 2.14 do not support `allow_batched`.
             client.run(|js| async move {
                 let fast =
                     json!({"name": "fast", "subjects": ["fast.>"], "num_replicas": 3, "allow_batched": true});
@@ -102,7 +102,7 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
             is_refused(upgrade(new, &["--downgrade"]), "fast");
             client.run(|js| async move { js.delete_stream("fast").await.unwrap() });
             succeeds(upgrade(new, &["--downgrade"]), to);
-            // Once it was said it need not be said again, and who is newer is welcome.
+            // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
             succeeds(upgrade(new, &[]), to);
             succeeds(upgrade(old, &[]), from);
             "refused; with --downgrade not while a stream needs the newer one, then done, and forward again; all kept"
@@ -115,7 +115,7 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn no_two_versions_lose_a_message_whichever_follows_on_the_other() {
+fn upgrade_and_downgrade_between_supported_versions_lose_no_messages() {
     let version = |path: PathBuf| {
         let output = std::process::Command::new(&path).arg("--version").output().unwrap();
         (Version::printed(&String::from_utf8_lossy(&output.stdout)).unwrap(), path)

@@ -1,4 +1,4 @@
-//! What is sent between the servers of a forest, read along by somebody else.
+//! Route TLS: captured traffic between servers reveals nothing, and the CA can be rotated.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -21,7 +21,7 @@ use crate::common::laptop::Laptop;
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Streams of one copy each, on all nodes but the first.
+/// Creates a single-replica stream on each of nodes 2 and 3.
 fn streams(laptop: &Laptop) {
     Client::connect(&laptop.addresses("grove", 4222)).run(|js| async move {
         for node in [2, 3] {
@@ -39,7 +39,7 @@ fn streams(laptop: &Laptop) {
     });
 }
 
-/// Sends texts from a client of the first node to those streams, and returns them.
+/// Publishes random strings through node 1 to the streams on the other nodes, and returns the strings.
 fn canaries(laptop: &Laptop) -> Vec<String> {
     let client = Client::connect(&laptop.addresses("grove", 4222)[..1]);
     let canaries: Vec<String> = (0..20).map(|_| Secret::generate().expose().to_owned()).collect();
@@ -52,7 +52,7 @@ fn canaries(laptop: &Laptop) -> Vec<String> {
     canaries
 }
 
-/// How many messages each of those streams has.
+/// Returns the message count of the streams on nodes 2 and 3.
 fn stored(laptop: &Laptop) -> Vec<u64> {
     Client::connect(&laptop.addresses("grove", 4222)).run(|js| async move {
         let mut stored = Vec::new();
@@ -63,7 +63,8 @@ fn stored(laptop: &Laptop) -> Vec<u64> {
     })
 }
 
-/// A client of the first node says something that clients of the others listen for; `None`: one of them does not take any.
+/// Publishes a random string on node 1 to subscribers on the other nodes, and returns it. Returns `None` if a server
+/// does not accept the connection.
 fn whisper(laptop: &Laptop) -> Option<String> {
     let at = laptop.addresses("grove", 4222);
     let join = |at: &SocketAddr, word: &str| {
@@ -83,12 +84,12 @@ fn passwords(record: &Record) -> [String; 2] {
     [&record.route, &record.sys].map(|credentials| credentials.password.expose().to_owned())
 }
 
-/// The node's certificate is found to be old, and replaced.
+/// Backdates the node's certificate and waits until the agent has renewed it.
 fn renew(laptop: &Laptop, node: &str) {
     let nodes = laptop.state.path().join("morpheus/local/forests/grove");
     let file = nodes.join(node).join("state/certificate.json");
     let read = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
-    // A running agent would put back what it knows.
+    // Kill the node first, because a running agent would restore the file from memory.
     laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
     until("they are gone", || laptop.of_node(node).is_empty().then_some(()));
     let mut held = read();
@@ -100,7 +101,7 @@ fn renew(laptop: &Laptop, node: &str) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn nothing_between_nodes_is_in_clear() {
+fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     // The forest starts on the older version so that the capture includes an upgrade.
     let laptop = Laptop::of(&nats::oldest_supported());
     let at = |name: &str| laptop.state.path().join(name);
@@ -118,7 +119,7 @@ fn nothing_between_nodes_is_in_clear() {
     laptop.done(&["grow", "grove", "--nodes", "1"]);
     laptop.well("grove", 4);
     let mut texts = [secrets, first.clone(), canaries(&laptop)].concat();
-    // While a forest is upgraded, its servers are of two versions.
+    // During an upgrade, the servers run two different versions.
     let newest = nats::server();
     let mut upgrade = laptop.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
     while upgrade.has_ended().is_none() {
@@ -127,7 +128,7 @@ fn nothing_between_nodes_is_in_clear() {
     assert!(upgrade.ended().status.success());
     laptop.done(&["teardown", "grove"]);
     assert_eq!(routes.finds(&texts), [""; 0]);
-    // Clients of this machine are served in clear: so what was sent can be found.
+    // Local client traffic is unencrypted, which proves that the capture can find the strings.
     assert!(!clients.finds(&first).is_empty());
 }
 
@@ -160,7 +161,7 @@ fn encrypts(laptop: &Laptop) -> Vec<bool> {
     nodes.iter().map(|node| node["health"]["encrypts"].as_bool().unwrap()).collect()
 }
 
-/// Does the server at this cluster port go on with one that has a certificate by `authority`?
+/// Returns whether the server at cluster address `at` accepts a certificate signed by `authority`.
 fn takes(at: SocketAddr, record: &Record, authority: Authority) -> bool {
     let record = Record { authority: Some(authority), ..record.clone() };
     let mut stream = route::dial(at, &record, PATIENCE).unwrap();
@@ -175,7 +176,7 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     laptop.members("grove");
     streams(&laptop);
     let (old, pids) = (laptop.record(), laptop.engines());
-    // One without an authority that was cut short is finished first.
+    // An interrupted rotation without `--ca` is completed first.
     let mut command = laptop.start(&["rotate-secrets", "grove"]);
     until("a rotation has begun", || laptop.record().is_rotating.then_some(()));
     let _ = command.kill();

@@ -1,5 +1,4 @@
-//! A forest with NimsForest shrinks, grows and goes over to newer programs while messages come in, and none that was
-//! acknowledged is lost.
+//! A NimsForest cluster shrinks, grows and is upgraded under load without losing an acknowledged message.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::failover::{HOSTS, active, power_off, until_whole, until_written_down};
 use crate::common::schema;
 
-/// What `forest-agent` on host `n` says to these arguments, and whether it succeeds.
+/// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
 fn run(forest: &Forest, n: usize, args: &[&str]) -> (bool, Value) {
     let output = forest.nodes[n - 1].run(args);
     let told = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -24,7 +23,7 @@ fn run(forest: &Forest, n: usize, args: &[&str]) -> (bool, Value) {
     (output.status.success(), told)
 }
 
-/// Streams of others' that have one copy each, wherever the servers put them, and one of three.
+/// `(name, replicas)` of streams that belong to other applications. The servers choose their placement.
 const OTHERS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
 
 fn make_others(client: &Client) {
@@ -38,7 +37,7 @@ fn make_others(client: &Client) {
     });
 }
 
-/// How many messages these streams have, where all can be asked.
+/// Returns the total message count of the other applications' streams, or `None` if one is unavailable.
 fn kept(client: &Client) -> Option<u64> {
     client.run(async |jetstream| {
         let mut count = 0;
@@ -56,7 +55,7 @@ fn until_more(feed: &Feed) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_node_becomes_three_and_one_and_three_again() {
+fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let mut forest = Forest::new(5);
     forest.plant();
     let first = active(&forest, &[1]);
@@ -68,7 +67,7 @@ fn one_node_becomes_three_and_one_and_three_again() {
     let feed = Feed::start(&forest.lab, last);
     until_more(&feed);
 
-    // One that stands by. Its agent makes place for another in the middle of it.
+    // A standby node leaves, and its agent re-executes itself during the leave.
     std::thread::scope(|scope| {
         let left = scope.spawn(|| run(&forest, leaves, &["leave", "--json"]));
         let record = forest.path("share/secrets/grove.json");
@@ -81,7 +80,7 @@ fn one_node_becomes_three_and_one_and_three_again() {
     assert_eq!(active(&forest, &[first, last]), first);
     until_more(&feed);
 
-    // The one that runs NimsForest, and has all that there is.
+    // The active node leaves. It runs NimsForest and holds all of the data.
     let (done, told) = run(&forest, first, &["leave", "--json"]);
     assert!(done && told["status"] == "left", "{told:#}");
     assert_eq!(active(&forest, &[last]), last);
@@ -94,13 +93,13 @@ fn one_node_becomes_three_and_one_and_three_again() {
     forest.nothing_is_lost(last, &feed.stop());
 }
 
-/// A server begins with what was decided before it last wrote that down. One that had the only copies does so soon after
-/// the others have theirs: it would lead them once more for a moment, and write what comes in at the wrong place.
+/// A server restarts from the assignments in its last snapshot. If it held the only replicas and restarts soon after a
+/// scale-up, it would briefly lead those streams again and store new messages at the wrong position.
 #[test]
 #[ignore = "slow: make test-full"]
-fn killed_soon_after_others_have_got_copies_it_loses_nothing() {
+fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
     let mut forest = Forest::new(HOSTS.len());
-    // As often as nodes look by themselves.
+    // Use the default poll interval.
     let plant = |forest: &mut Forest| {
         let node = forest.next().poll_interval("5s").start();
         forest.nodes.push(node);
@@ -121,7 +120,7 @@ fn killed_soon_after_others_have_got_copies_it_loses_nothing() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_dead_node_is_forgotten_and_another_comes_in_its_place() {
+fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
     let mut forest = Forest::new(4);
     HOSTS.iter().for_each(|_| forest.plant());
     let first = active(&forest, &HOSTS);
@@ -157,7 +156,7 @@ pub(super) fn sha256(path: &Path) -> String {
     Sha256::digest(fs::read(path).unwrap()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Starts the next node, whose NimsForest is downloaded.
+/// Starts the next node, which downloads its NimsForest binary from `program`.
 pub(super) fn plant_by_download(forest: &mut Forest, program: &Path) {
     let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
     fs::create_dir(engine.parent().unwrap()).unwrap();
@@ -168,7 +167,7 @@ pub(super) fn plant_by_download(forest: &mut Forest, program: &Path) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn three_nodes_go_over_to_a_newer_nimsforest_one_after_the_other() {
+fn rolling_upgrade_of_nimsforest_loses_no_messages() {
     let mut forest = Forest::new(HOSTS.len());
     let [old, new] = ["old", "new"].map(|name| forest.program(name, &[("GENERATION", name)]));
     HOSTS.iter().for_each(|_| plant_by_download(&mut forest, &old));
@@ -176,7 +175,7 @@ fn three_nodes_go_over_to_a_newer_nimsforest_one_after_the_other() {
     until_whole(&forest, first);
     let feed = Feed::start(&forest.lab, HOSTS.into_iter().find(|n| *n != first).unwrap());
     until_more(&feed);
-    // The active one first: NimsForest is where it is not just being restarted.
+    // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));
     for n in order {
         let (url, sha256) = (url(&new), sha256(&new));

@@ -1,5 +1,5 @@
-//! Of three nodes the one that runs NimsForest is killed at random moments, its process or its whole host; FOREST_CHAOS=long:
-//! thirty times. What was acknowledged arrives, and never do two live at one time.
+//! Kills the active NimsForest process or its whole host at random times, in a forest of three nodes. Acknowledged
+//! messages must arrive, and two instances must never run at once. `FOREST_CHAOS=long` runs 30 rounds.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::failover::{HOSTS, active, power_off, three, until_whole};
 
-/// Kills where NimsForest runs by `kill`, `deaths` times; `mend`: what is done there once it runs again somewhere.
+/// Applies `kill` to the active host `deaths` times. `mend` restores that host once NimsForest runs again on any node.
 fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&mut Forest, usize)) {
     let (mut forest, _) = three();
     let feeds = HOSTS.map(|n| Feed::start(&forest.lab, n));
@@ -36,7 +36,7 @@ fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn its_process_is_killed_again_and_again() {
+fn repeated_kills_of_the_active_process_lose_no_messages() {
     let kill =
         |forest: &mut Forest, n: usize| process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
     loses_nothing(rounds(2, 30), kill, |_, _| {});
@@ -44,8 +44,9 @@ fn its_process_is_killed_again_and_again() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn its_host_dies_again_and_again() {
-    // A second death is left to `make test-full FOREST_CHAOS=long`: now and then it leaves RIVER without a leader (docs/limits.md).
+fn power_loss_of_the_active_host_loses_no_messages() {
+    // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
+    // leaves RIVER without a leader (`docs/limits.md`).
     loses_nothing(rounds(1, 30), power_off, |forest, n| {
         forest.lab.connect(n).unwrap();
         forest.nodes[n - 1].start();

@@ -11,19 +11,19 @@ use rustix::process::Signal;
 
 pub(super) const HOSTS: [usize; 3] = [1, 2, 3];
 
-/// Does NimsForest work on host `n` (from 1)?
+/// Returns whether NimsForest is active and healthy on host `n`, counted from 1.
 pub(super) fn works(forest: &Forest, n: usize) -> bool {
     let health = forest.nodes[n - 1].health();
     health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
 }
 
-/// The host among `hosts` on which it does.
+/// Waits until NimsForest is active and healthy on one of `hosts`, and returns that host.
 #[track_caller]
 pub(super) fn active(forest: &Forest, hosts: &[usize]) -> usize {
     until("one node runs NimsForest", || hosts.iter().copied().find(|n| works(forest, *n)))
 }
 
-/// Waits until everything has three copies that are current.
+/// Waits until the lease stream and NimsForest's streams each have three current replicas.
 #[track_caller]
 pub(super) fn until_whole(forest: &Forest, n: usize) {
     let client = forest.client(n);
@@ -44,7 +44,7 @@ pub(super) fn until_whole(forest: &Forest, n: usize) {
     }
 }
 
-/// Kills everything on host `n`, whose packets end at the same moment.
+/// Simulates a power loss: disconnects host `n` and kills all of its processes.
 pub(super) fn power_off(forest: &mut Forest, n: usize) {
     forest.lab.cut(n).unwrap();
     let node = &mut forest.nodes[n - 1];
@@ -53,20 +53,20 @@ pub(super) fn power_off(forest: &mut Forest, n: usize) {
     node.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
 }
 
-/// Waits until the server on host `n`, which had the only copies, has led the group since the others have theirs: of one
-/// that is killed before that messages may be lost (docs/nimsforest.md).
+/// Waits until the server on host `n`, which held the only replicas, has become meta leader after the scale-up. Killing
+/// it earlier may lose messages (`docs/nimsforest.md`).
 #[track_caller]
 pub(super) fn until_written_down(forest: &Forest, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");
     until("its server has come to lead the group since", || {
         let text = fs::read_to_string(&log).unwrap();
-        // KV_SOIL gets its copies last, once those of HUMUS are led. Its own leader may be voted for long after.
+        // KV_SOIL is scaled up last, once HUMUS has a leader. Its own leader election can happen much later.
         let raised = text.rfind("new stream leader for '$G > HUMUS'")?;
         text[raised..].contains("Self is new JetStream cluster metadata leader").then_some(())
     });
 }
 
-/// A forest of three, and the host on which NimsForest works.
+/// Starts a forest of three nodes. Also returns the active host.
 pub(super) fn three() -> (Forest, usize) {
     let mut forest = Forest::new(HOSTS.len());
     forest.plant();

@@ -1,5 +1,5 @@
-//! NimsForest comes back from every end, and nothing that was acknowledged meanwhile is lost: a nats-server stands in its
-//! place and makes its store ready. FOREST_CHAOS=long: twenty times each.
+//! NimsForest restarts after every kind of exit without losing an acknowledged message. In between, a standby server
+//! prepares its store. `FOREST_CHAOS=long` runs 20 rounds of each test.
 
 use std::cell::Cell;
 use std::fs;
@@ -19,7 +19,7 @@ fn lone() -> Forest {
     forest
 }
 
-/// Ends NimsForest by `end` again and again, while messages come in.
+/// Repeatedly stops NimsForest with `end` under load, and asserts that it restarts without losing messages.
 #[track_caller]
 fn comes_back(end: impl Fn(&Forest)) {
     each_time(lone(), end);
@@ -45,19 +45,19 @@ fn each_time(mut forest: Forest, end: impl Fn(&Forest)) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn killed() {
+fn nimsforest_restarts_without_data_loss_after_sigkill() {
     comes_back(|forest| process::signal(forest.nodes[0].engine_pid(), Signal::KILL));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn ended_by_term() {
+fn nimsforest_restarts_without_data_loss_after_sigterm() {
     comes_back(|forest| process::signal(forest.nodes[0].engine_pid(), Signal::TERM));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn restarted() {
+fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
     comes_back(|forest| {
         let lives = forest.operational();
         let restarted = forest.nodes[0].run(&["restart"]);
@@ -68,7 +68,7 @@ fn restarted() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn upgraded() {
+fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
     let mut forest = Forest::new(1);
     let first = forest.program("first", &[]);
     plant_by_download(&mut forest, &first);
@@ -86,10 +86,10 @@ fn upgraded() {
     });
 }
 
-/// A store on which NimsForest cannot start any more, made without an agent.
+/// The test runs NimsForest without an agent to produce a store on which it can no longer start.
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_store_in_a_crash_loop_is_mended() {
+fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     let mut forest = Forest::new(1);
     let mut node = forest.next().prepare();
     let data = node.path("jetstream");
@@ -122,14 +122,14 @@ fn a_store_in_a_crash_loop_is_mended() {
     assert_eq!(forest.nodes[0].stop(), Some(0));
 }
 
-/// Beside a server of another minor version NimsForest does not start again: it is started once, and that is said.
+/// NimsForest cannot be restarted if the standby server has a different minor version. The agent reports this.
 #[test]
 #[ignore = "slow: make test-full"]
-fn without_a_server_of_its_version_it_starts_once_and_says_so() {
+fn nimsforest_is_not_restarted_without_a_standby_server_of_its_version() {
     let mut forest = Forest::new(1);
     forest.plant();
     forest.until_well(2);
-    // What runs tells its version; from now on only another is there.
+    // The running NimsForest has reported its version. Configure a standby server of a different one.
     let config = forest.nodes[0].path("agent.yaml");
     let text = fs::read_to_string(&config).unwrap();
     let kind = "  kind: nimsforest\n";

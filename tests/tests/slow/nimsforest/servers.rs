@@ -1,4 +1,5 @@
-//! What NimsForest's nodes ask of JetStream and of the claim, on three real nats-servers of the version beside it.
+//! Tests the JetStream and leader lease operations used for NimsForest against three real nats-servers of the version
+//! that the standby server uses.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,7 +23,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-/// n1, n2 and n3.
+/// A cluster of three servers named n1, n2 and n3.
 struct Group {
     servers: Vec<Running>,
     ips: Vec<IpAddr>,
@@ -66,7 +67,7 @@ impl Group {
     }
 }
 
-/// The server `n`, as its configuration in `dir` says.
+/// Starts server `n` with its config file in `dir`.
 fn run(dir: &Path, n: usize) -> Running {
     let config = dir.join(format!("{n}.conf"));
     let command = Command::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
@@ -92,7 +93,7 @@ async fn until_contents(api: &Api, what: &str, wanted: impl Fn(&Contents) -> boo
     .await
 }
 
-/// A consumer as NimsForest makes them.
+/// Creates a consumer with the settings that NimsForest uses.
 async fn consumer(api: &Api, stream: &str, name: &str, filter: &str) -> Value {
     let config = json!({
         "durable_name": name, "deliver_subject": format!("_INBOX.{name}"), "filter_subject": filter,
@@ -111,7 +112,7 @@ fn is_whole(stream: &Stream) -> bool {
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn what_a_start_left_is_swept_and_leaders_and_copies_go_where_they_are_to() {
+async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     let group = Group::start().await;
     let api = group.api(1).await;
     for n in 1..=3 {
@@ -129,7 +130,7 @@ async fn what_a_start_left_is_swept_and_leaders_and_copies_go_where_they_are_to(
     })
     .await;
 
-    // Somebody listens where it delivers to.
+    // Subscribing to the deliver subject binds the consumer.
     let listener = api.client().subscribe(format!("_INBOX.{DECOMPOSER}")).await.unwrap();
     until_contents(&api, "it is bound", |found| bound(found) == Some(true)).await;
     drop(listener);
@@ -139,7 +140,7 @@ async fn what_a_start_left_is_swept_and_leaders_and_copies_go_where_they_are_to(
     swept.sort();
     assert_eq!(swept, ["observer-1", "observer-2", "observer-3"]);
     assert_eq!(streams::sweep(&api).await.unwrap(), [""; 0]);
-    // Another one of the same filter is taken now.
+    // A new consumer with the same filter is now accepted.
     consumer(&api, RIVER, "observer-4", "river.1").await;
 
     let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
@@ -158,7 +159,8 @@ async fn what_a_start_left_is_swept_and_leaders_and_copies_go_where_they_are_to(
                     found.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
                 found.streams.iter().all(leads) && decomposer == Some(to)
             });
-            // A leader that has not heard from it for 3 s lets another lead: then it is asked again.
+            // Retry, because a leader that has not heard from the target for 3 s transfers leadership to another
+            // server.
             timeout(Duration::from_secs(10), led).await.ok()
         })
         .await;
@@ -178,7 +180,7 @@ async fn what_a_start_left_is_swept_and_leaders_and_copies_go_where_they_are_to(
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn of_three_who_claim_one_holds_and_a_dead_leader_takes_nothing_along() {
+async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     let mut group = Group::start().await;
     let ledgers = [group.ledger(1).await, group.ledger(2).await, group.ledger(3).await];
     let now = || SystemClock.boottime();
@@ -193,7 +195,8 @@ async fn of_three_who_claim_one_holds_and_a_dead_leader_takes_nothing_along() {
             tenure.saw(found.clone(), now());
             tenure
         });
-        // A server may not know the stream yet, and what is not answered may be written: all try until one has it.
+        // All three retry until one holds the lease, because a server may not know the stream yet and a write without a
+        // response may still have succeeded.
         let mut winners: Vec<(Claim, u64)> = Vec::new();
         let held = until("one of them has it", async || {
             let writes = claims.iter().zip(&ledgers).map(|(tenure, ledger)| async move {
@@ -241,7 +244,7 @@ async fn of_three_who_claim_one_holds_and_a_dead_leader_takes_nothing_along() {
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn who_has_caught_up_has_given_up_the_copies_that_it_lost_while_it_was_away() {
+async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_down() {
     let mut group = Group::start().await;
     let api = group.api(1).await;
     for round in 0..3 {
@@ -254,7 +257,8 @@ async fn who_has_caught_up_has_given_up_the_copies_that_it_lost_while_it_was_awa
 
         group.servers[2].signal(Signal::KILL);
         group.servers[2].ended().await;
-        // Lowered before, its lone copy might come to be that of the dead.
+        // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
+        // one.
         let is_away = |stream: &Stream| !streams::is_current_on(stream, "n3");
         until_contents(&api, "n3 is missed", |found| found.streams.iter().all(is_away)).await;
         until("n1 leads it", async || {

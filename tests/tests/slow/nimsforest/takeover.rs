@@ -1,4 +1,4 @@
-//! Three nodes, of which one runs NimsForest: its process, its host or its cable is taken away.
+//! Failover and switchover of NimsForest among three nodes, including the loss of its process, host or network.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::failover::{HOSTS, active, power_off, three, until_whole};
 use crate::common::schema;
 
-/// A claim that nobody could renew for so long goes to another node.
+/// Time after which a leader lease that was not renewed passes to another node.
 const UNRENEWED: Duration = Duration::from_secs(15);
 
 #[track_caller]
@@ -23,13 +23,13 @@ fn until_stands_by(forest: &Forest, n: usize) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
+fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     let (mut forest, first) = three();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
     let feed = Feed::start(&forest.lab, others[0]);
     until("some were sent", || (feed.count() > 50).then_some(()));
 
-    // Its process alone: it comes back where it was.
+    // If only the process is killed, NimsForest restarts on the same node unless the lease expires first.
     let pid = forest.nodes[first - 1].engine_pid();
     let begun = Instant::now();
     process::signal(pid, Signal::KILL);
@@ -50,7 +50,7 @@ fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
     forest.nodes[first - 1].start();
     until_whole(&forest, second);
     until_stands_by(&forest, first);
-    // It founded the forest; an agent that has just begun there leaves NimsForest to the other.
+    // A restarted agent on the founder must not take NimsForest back from the active node.
     let begins = || forest.nodes[first - 1].log().matches("took over from the agent before").count();
     let before = begins();
     forest.nodes[first - 1].signal(Signal::HUP);
@@ -60,10 +60,10 @@ fn another_node_takes_over_from_a_dead_one_which_comes_back_as_standby() {
     forest.nothing_is_lost(second, &feed.stop());
 }
 
-/// Its cable is put back after another has taken over, or before.
+/// The network is restored after the failover in one round, and before it in the other.
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_that_is_cut_off_ends_before_another_begins() {
+fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three();
     for heals_late in [true, false] {
         let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
@@ -89,7 +89,7 @@ fn one_that_is_cut_off_ends_before_another_begins() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_person_moves_it_and_restarts_it_and_nothing_is_lost() {
+fn promote_and_restart_move_nimsforest_without_data_loss() {
     let (forest, first) = three();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
     let feed = Feed::start(&forest.lab, others[1]);
@@ -112,7 +112,7 @@ fn a_person_moves_it_and_restarts_it_and_nothing_is_lost() {
     let (done, told, _) = run(first, &["promote", "--json"]);
     assert!(done && told["seconds"].is_null(), "it is there already: {told}");
 
-    // Where no other can take it in time it is started again here.
+    // Retry, because NimsForest restarts on the same node if no other node takes over in time.
     let moved = (0..3).find_map(|_| {
         until_whole(&forest, first);
         let pid = forest.nodes[first - 1].engine_pid();
@@ -121,7 +121,7 @@ fn a_person_moves_it_and_restarts_it_and_nothing_is_lost() {
         Some(active(&forest, &HOSTS)).filter(|now| *now != first)
     });
     let now = moved.expect("it goes to another first");
-    // Somebody wished for it and was killed: it does not come, now or later.
+    // Simulate a promote request whose sender was killed. It must be withdrawn so that it cannot take effect later.
     let wished = forest.client(now);
     wished.run(async |jetstream| put(&jetstream, &format!("{STREAM}.wish"), "grove-node-9").await);
     until("the wish is taken back", || {

@@ -8,24 +8,24 @@ use crate::every_call::{Start, every_call};
 use crate::webdav_common::contention::contend;
 use crate::webdav_common::dav::Dav;
 
-/// Writers at each door.
+/// Number of writers per backend.
 const WRITERS: usize = 8;
 
 const UPDATES: usize = 40;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn sixteen_writers_at_both_doors_lose_no_update() {
+fn sixteen_writers_on_both_backends_lose_no_update() {
     contend(Setup::default(), WRITERS, UPDATES);
 }
 
-/// Not from every starting point of the file system's suite: those that differ in what is asked of the server.
+/// The initial states of the file system suite that lead to different WebDAV requests.
 const STARTS: [Start; 2] = [Start::Registry, Start::DeadLease];
 
-/// Before and after it, others update through the file system.
+/// Other writers update through the file system before and after the faulty update.
 #[test]
 #[ignore = "slow: make test-full"]
-fn one_fault_at_every_request_of_an_update() {
+fn update_tolerates_one_fault_at_any_request() {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
     std::thread::scope(|scope| {

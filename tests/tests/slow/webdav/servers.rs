@@ -1,5 +1,5 @@
-//! Servers of many makers: each either loses no update while the laptop's and the nodes' door are used at the same time,
-//! or is refused before anything is written. What comes of it is the table in docs/registry.md.
+//! Compatibility with different WebDAV servers. Each server either loses no update while both backends are in use, or
+//! is refused before anything is written. The results form the table in `docs/registry.md`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,27 +19,27 @@ use forest_tests::dav_servers::{Maker, Site};
 use crate::bench::{mark, marked};
 use crate::webdav_common::laptop::Laptop;
 
-/// Writers at each door.
+/// Number of writers per backend.
 const WRITERS: usize = 8;
 const UPDATES: usize = 20;
-/// A refusal is a matter of seconds; an update would wait for two minutes.
+/// Maximum time to refuse a server. A refusal takes seconds, whereas an update would wait for two minutes.
 const SOON: Duration = Duration::from_secs(30);
 
 const MARK: &str = "<!-- servers: the table below is made by a test; FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers writes it -->";
 
-/// What a server is good for.
+/// The compatibility result for one server.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Works {
-        /// Does it hold a PUT to If-Match?
+        /// Whether the server enforces `If-Match` on PUT.
         heeds_conditions: bool,
-        /// Is a new version put in place of the old one, instead of written over it?
+        /// Whether a new version replaces the file instead of overwriting it in place.
         replaces: bool,
     },
     Refused(Reason),
 }
 
-/// What lies in the directory beside the files that a finished update leaves; of directories what is in them.
+/// Returns the entries in `dir` that a completed update should not leave behind. Directories include their contents.
 fn leftovers(dir: &Path) -> Vec<String> {
     let known = ["registry.json", ".registry.last-good.json", ".registry.flock"];
     let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
@@ -52,7 +52,7 @@ fn leftovers(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// `morpheus check storage`: the status of the writing, and its reason.
+/// Runs `morpheus check storage` and returns the status and reason of its write check.
 fn checked(site: &Site) -> (String, Option<String>) {
     let (_, said) = Laptop::at(&site.url("registry.json")).says(PASSWORD, &["check", "storage"]);
     let items = said["checks"].as_array().unwrap_or_else(|| panic!("{said}"));
@@ -93,11 +93,11 @@ fn look_into(maker: Maker, updates: usize) -> Verdict {
     verdict
 }
 
-/// Eight writers at each door.
+/// Runs eight writers on each backend and asserts that no update is lost.
 fn contend(maker: Maker, site: &Site, updates: usize) {
     let temp = tempfile::tempdir().unwrap();
     let queue = Arc::new(Queue::new(temp.path().join("queue.lock")));
-    // Hang detectors, and waiters that look more often than in earnest.
+    // Only a hang reaches these timeouts. Waiting writers retry more often than in production.
     let long = Duration::from_secs(300);
     let limits = Limits {
         give_up: long,
@@ -133,7 +133,7 @@ fn contend(maker: Maker, site: &Site, updates: usize) {
     assert!(lost.is_empty(), "{maker:?} lost {lost:?}");
 }
 
-/// Those whose MOVE wants a slash behind directories.
+/// These servers require a trailing slash when MOVE is applied to a directory.
 #[test]
 #[ignore = "slow: make test-full"]
 fn lighttpd_and_nginx_lose_no_update() {
@@ -142,10 +142,10 @@ fn lighttpd_and_nginx_lose_no_update() {
     }
 }
 
-/// rclone shows a new file of a node's after five minutes.
+/// With its cache enabled, rclone shows a file that a node created only after five minutes.
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_registry_that_the_server_does_not_show_yet_is_not_written_over() {
+fn registry_hidden_by_a_server_cache_is_not_overwritten() {
     let site = Site::start(Maker::RcloneWithCache);
     let door = site.door("registry.json");
     assert_eq!(door.list("").unwrap(), [""; 0]);
@@ -160,14 +160,14 @@ fn a_registry_that_the_server_does_not_show_yet_is_not_written_over() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn the_table_of_servers_is_what_they_do() {
+fn server_table_in_the_docs_matches_observed_behaviour() {
     let mut failed = Vec::new();
     let mut table = String::from(
         "| server | eight writers at each door | a new version is | a changed file is told by |\n| --- | --- | --- | --- |\n",
     );
     for maker in Maker::ALL {
         println!("{}", maker.name());
-        // The others' rows are wanted all the same.
+        // Continue after a failure, so that the other servers are still tested.
         let verdict = catch_unwind(|| look_into(maker, UPDATES));
         let Ok(verdict) = verdict else {
             failed.push(maker);

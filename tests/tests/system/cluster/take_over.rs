@@ -1,4 +1,4 @@
-//! The store of a standalone server becomes part of a forest: whole, whatever is killed, or not at all.
+//! Imports a standalone server's store into a forest. An import either succeeds or is refused without changes.
 
 use std::fs;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn store_written_by_an_unsupported_server_is_imported() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_cannot_be_carried_over_is_named_and_nothing_is_changed() {
+fn import_lists_all_obstacles_and_changes_nothing_until_they_are_resolved() {
     let server = nats::server();
     let mut old = node("grove-node-1", &server).prepare();
     let accounts = "accounts { APP: { jetstream: enabled, users: [{ user: app, password: app }] }, DEF: { jetstream: \
@@ -93,7 +93,7 @@ fn what_cannot_be_carried_over_is_named_and_nothing_is_changed() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn an_engine_older_than_the_store_is_refused_and_the_old_store_is_kept_as_it_was() {
+fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let mut node = node("grove-node-1", Path::new("ENGINE")).prepare();

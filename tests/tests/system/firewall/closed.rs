@@ -1,4 +1,4 @@
-//! The engine's monitoring closed to strangers: what they need, the agent tells.
+//! With the engine's monitoring port closed to untrusted callers, the agent still provides the data that they need.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::common::schema::check;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn monitoring_is_for_the_peers_and_growing_loses_nothing() {
+fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     let scene = Scene::new(2);
     fs::write(scene.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
         .unwrap();
@@ -42,7 +42,7 @@ fn monitoring_is_for_the_peers_and_growing_loses_nothing() {
         let grown = scene.lab.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
         serde_json::from_str(&grown).unwrap()
     };
-    // Who is silent for some seconds tells no load.
+    // Retry, because a node that does not respond for a few seconds reports no load.
     let grown = until_value("its load is told", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
     check("grow", &grown);
     let node = &grown["nodes"][0];

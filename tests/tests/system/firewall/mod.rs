@@ -1,5 +1,5 @@
-//! The node's firewall on hosts of a test: real nft, real ufw, real connections. This machine's own rules are never
-//! touched.
+//! Tests the node's firewall in network namespaces, with real nft, ufw and connections. The rules of the machine that
+//! runs the tests are never changed.
 
 mod closed;
 mod refusals;
@@ -18,7 +18,7 @@ use forest_tests::wait::{until, until_value};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Hosts, and what their nodes share. The node of host n is grove-node-n.
+/// Simulated hosts and their share. Host n runs `grove-node-n`.
 struct Scene {
     lab: Lab,
     share: TempDir,
@@ -33,7 +33,7 @@ impl Scene {
         self.share.path().join("registry.json")
     }
 
-    /// Describes the node of host `n`, whose firewall is managed.
+    /// Returns a builder for the node on host `n`, with a managed firewall.
     fn node(&self, n: usize) -> NodeBuilder {
         node(&format!("grove-node-{n}"), &nats::server())
             .host(&self.lab.host(n), self.lab.address(n))
@@ -56,7 +56,7 @@ impl Scene {
         until_value(&what, || self.reach(from, port), |reach| *reach == Reach::Open);
     }
 
-    /// All rules of host 1, as nft prints them, without counters.
+    /// Returns the ruleset of host 1 as nft prints it, without counters.
     fn ruleset(&self) -> String {
         self.lab.run(1, &["nft", "-s", "list", "ruleset"]).unwrap()
     }
@@ -72,7 +72,7 @@ impl Scene {
     }
 }
 
-/// Waits until so many rules of `node` stand, and nothing is wrong with them.
+/// Waits until the firewall check of `node` passes with exactly `rules` rules.
 #[track_caller]
 fn until_rules(node: &Node, rules: usize) {
     let stand = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
@@ -86,7 +86,7 @@ fn until_peer(node: &Node) {
     until_value("the peer can be reached", || node.check("peers:reachable"), reachable);
 }
 
-/// Starts `node` anew with a firewall that is not managed, and waits until its rules are out.
+/// Restarts `node` with an unmanaged firewall and waits until it reports that.
 #[track_caller]
 fn unmanage(node: &mut Node) {
     assert_eq!(node.stop(), Some(0));

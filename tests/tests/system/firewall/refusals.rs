@@ -1,4 +1,4 @@
-//! Where there is no nft, or a kernel without it: a reason, and a node that serves all the same.
+//! If nft or its kernel support is missing, the node reports the reason and keeps serving.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn without_nft_the_reason_says_how_to_get_it() {
+fn check_reports_missing_nft_with_the_install_command() {
     let grove =
         node("grove-node-1", &nats::server()).firewall("{ manage: true }").env("PATH", "/nowhere").prepare();
     let answer: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
@@ -20,7 +20,7 @@ fn without_nft_the_reason_says_how_to_get_it() {
     assert_eq!(step["detail"], "nft is not installed; apt-get install nftables");
 }
 
-/// What nft 1.0.6 answered on a kernel whose nf_tables has no family inet.
+/// A script that reproduces the errors of nft 1.0.6 on a kernel whose `nf_tables` lacks the inet family.
 const NO_INET: &str = "#!/bin/sh
 case \"$*\" in
     *-f*) echo 'internal:0:0-0: Error: Could not process rule: Operation not supported' >&2; exit 1 ;;
@@ -30,12 +30,12 @@ esac
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_kernel_without_the_family_is_said_and_the_engine_runs() {
+fn kernel_without_the_inet_family_is_reported_and_the_engine_runs() {
     let bin = tempfile::tempdir().unwrap();
     let nft = bin.path().join("nft");
     fs::write(&nft, NO_INET).unwrap();
     fs::set_permissions(&nft, fs::Permissions::from_mode(0o755)).unwrap();
-    // Nothing but the nft of this test is found.
+    // `PATH` contains only the fake nft.
     let grove = node("grove-node-1", &nats::server())
         .firewall("{ manage: true }")
         .env("PATH", &bin.path().display().to_string())
@@ -43,7 +43,7 @@ fn a_kernel_without_the_family_is_said_and_the_engine_runs() {
     let check = grove.until_reason("firewall:rules", "nft_unsupported");
     assert_eq!(check["status"], "warn");
     assert!(check["output"].as_str().unwrap().contains("Operation not supported"), "{check}");
-    // Its entry is written at the same time, and that step comes before the firewall's.
+    // Wait for the registry step, which runs at the same time and is reported before the firewall step.
     let serves = |health: &Value| health["status"] == "warn" && health["step"] == "firewall";
     until_value("the engine serves, and the firewall alone does not stand", || grove.health(), serves);
 }

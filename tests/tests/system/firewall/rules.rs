@@ -1,4 +1,4 @@
-//! Who gets in, who does not, and how the rules stand up to people.
+//! Checks which connections the firewall allows, and that manual changes to its rules are reverted.
 
 use std::fs;
 
@@ -10,12 +10,12 @@ use super::{Scene, unmanage, until_peer, until_rules};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn strangers_are_dropped_and_a_peer_comes_in_as_it_joins() {
+fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
     let scene = Scene::new(3);
     let before = scene.ruleset();
     let mut first = scene.node(1).start();
     until_rules(&first, 7);
-    // The servers take clients on loopback alone; somebody else may not.
+    // The servers accept clients only on loopback, but another program could listen on the public address.
     let _clients = [4222, 4223].map(|port| scene.lab.listen(1, scene.at(1, port)));
     for from in [2, 3] {
         for port in [4222, 4223, 6222, 6223] {
@@ -45,7 +45,7 @@ fn strangers_are_dropped_and_a_peer_comes_in_as_it_joins() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn rules_that_a_person_changes_come_back_and_their_own_stay() {
+fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
     let scene = Scene::new(1);
     scene.lab.run(1, &["nft", "add table inet theirs"]).unwrap();
     let node = scene.node(1).start();
@@ -68,7 +68,7 @@ fn rules_that_a_person_changes_come_back_and_their_own_stay() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_foreign_chain_that_drops_is_named_until_it_lets_in() {
+fn foreign_chain_that_drops_forest_ports_is_reported_until_it_allows_them() {
     let scene = Scene::new(1);
     let guard = "add table inet guard; add chain inet guard in { type filter hook input priority 10; policy drop; }; \
                  add rule inet guard in iif lo accept; add rule inet guard in ct state established,related accept; \
@@ -86,7 +86,7 @@ fn a_foreign_chain_that_drops_is_named_until_it_lets_in() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_metadata_service_is_for_root() {
+fn only_root_can_reach_the_metadata_service() {
     let scene = Scene::new(2);
     let metadata = "169.254.169.254";
     for (n, address) in [(1, "169.254.1.1/16"), (2, "169.254.169.254/16")] {
@@ -108,7 +108,7 @@ fn the_metadata_service_is_for_root() {
 /// A container's packets are forwarded, and belong to no user of the host.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_metadata_service_is_not_for_containers() {
+fn containers_cannot_reach_the_metadata_service() {
     let scene = Scene::new(3);
     let metadata = "169.254.169.254";
     let sh = |n: usize, line: &str| scene.lab.run(n, &["sh", "-c", line]).unwrap();
@@ -133,7 +133,7 @@ fn the_metadata_service_is_not_for_containers() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn check_says_what_would_change_and_changes_nothing() {
+fn check_reports_pending_rule_changes_without_applying_them() {
     let scene = Scene::new(1);
     let mut node = scene.node(1).prepare();
     let step = |node: &forest_tests::node::Node| -> Value {

@@ -1,4 +1,4 @@
-//! Nodes that send from another address than the one they are known by: the kernel chooses, and the peers let them in.
+//! Nodes whose source address, as chosen by the kernel, differs from their registered address. Peers must allow it.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Scene, until_peer};
 
 impl Scene {
-    /// The entry of host `n`'s node.
+    /// Returns the registry entry of the node on host `n`.
     fn entry(&self, n: usize) -> Value {
         let registry: Value = serde_json::from_slice(&fs::read(self.registry()).unwrap()).unwrap();
         let id = format!("grove-node-{n}");
@@ -18,7 +18,7 @@ impl Scene {
         entries.iter().find(|entry| entry["id"] == *id).unwrap().clone()
     }
 
-    /// Gives host `n` an address more, from which it sends from now on; that address.
+    /// Adds an address to host `n` that becomes its source address, and returns it.
     fn float(&self, n: usize, last: u16) -> String {
         let mut segments = self.lab.address(n).segments();
         segments[7] = last;
@@ -29,7 +29,7 @@ impl Scene {
         floating
     }
 
-    /// What host `n` sends by TCP comes to the other from an address that is on neither; that address.
+    /// Applies source NAT to the TCP traffic of host `n`. Returns the translated address, which neither host has.
     fn translate(&self, n: usize) -> String {
         let mut segments = self.lab.address(n).segments();
         segments[7] += 0x70;
@@ -48,7 +48,7 @@ impl Scene {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nodes_that_send_from_floating_addresses_are_let_in_and_do_not_move() {
+fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
     let scene = Scene::new(3);
     let floating = [scene.float(1, 0x99), scene.float(2, 0x98)];
     let nodes = [1, 2].map(|n| scene.node(n).auto().start());
@@ -63,7 +63,7 @@ fn nodes_that_send_from_floating_addresses_are_let_in_and_do_not_move() {
     }
     assert_eq!(scene.reach(3, 6222), Reach::Dropped, "nobody else is let in by that");
 
-    // One more comes while they run.
+    // Add another address while the nodes are running.
     let newest = scene.float(2, 0x97);
     let listed =
         |entry: &Value| entry["metadata"]["addresses"].as_str().is_some_and(|all| all.contains(&newest));
@@ -75,9 +75,9 @@ fn nodes_that_send_from_floating_addresses_are_let_in_and_do_not_move() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn an_address_that_is_changed_on_the_way_is_named_and_not_the_peer() {
+fn source_nat_is_reported_with_the_translated_address() {
     let scene = Scene::new(2);
-    // Either way, for one route is enough for both.
+    // Translate in both directions, because one working route would serve both nodes.
     let changed = [1, 2].map(|n| scene.translate(n));
     let nodes = [1, 2].map(|n| scene.node(n).auto().start());
     for (n, node) in nodes.iter().enumerate() {

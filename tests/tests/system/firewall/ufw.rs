@@ -1,4 +1,4 @@
-//! ufw is active: its chains drop what they do not know, so it gets rules of ours too.
+//! An active ufw drops unknown traffic in its own chains, so the agent adds its rules to ufw as well.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,19 +9,19 @@ use forest_tests::wait::until_value;
 
 use super::{Scene, unmanage, until_peer, until_rules};
 
-/// ufw's settings of a test's host alone: `ip netns exec` shows them there as /etc/ufw.
+/// A private ufw config for one simulated host. `ip netns exec` mounts it at `/etc/ufw`.
 struct Ufw {
     dir: PathBuf,
 }
 
 impl Ufw {
-    /// A fresh one, which lets in ssh and nothing else.
+    /// Enables a fresh ufw that allows only SSH.
     fn enable(lab: &Lab, n: usize) -> Self {
         let ufw = Self { dir: PathBuf::from("/etc/netns").join(lab.host(n)) };
         fs::create_dir_all(&ufw.dir).unwrap();
         let copied = Command::new("cp").arg("-a").arg("/etc/ufw").arg(ufw.dir.join("ufw")).status().unwrap();
         assert!(copied.success(), "ufw is needed: make test-system");
-        // The reload puts in place what ufw leaves out of a first start, and adds by itself later.
+        // The reload installs rules that ufw omits on its first start and would otherwise add later.
         for command in [&["--force", "reset"][..], &["--force", "enable"], &["allow", "22/tcp"], &["reload"]]
         {
             lab.run(n, &[&["ufw"], command].concat()).unwrap();
@@ -37,14 +37,14 @@ impl Ufw {
 impl Drop for Ufw {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.dir);
-        // Only where nobody else has anything in it.
+        // This succeeds only if the directory is empty.
         let _ = fs::remove_dir("/etc/netns");
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn an_active_ufw_lets_in_whom_we_let_in_and_is_left_as_it_was() {
+fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
     let scene = Scene::new(3);
     let ufw = Ufw::enable(&scene.lab, 1);
     let before = (scene.ruleset(), ufw.rules());

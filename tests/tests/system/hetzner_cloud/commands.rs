@@ -1,4 +1,4 @@
-//! What does not change a forest: a dry run, list, status, connect, logs, check.
+//! Commands that do not change a forest: `--dry-run`, `list`, `status`, `connect`, `logs` and `check`.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::common::cloud::{behind, nothing_costs, well};
 use crate::common::schema::check as fits;
 
-/// An ssh that says how it was called, and then what a journal would.
+/// A fake ssh that logs its arguments. It prints a journal entry for `journalctl` and denies everything else.
 const SSH: &str = r#"#!/bin/sh
 printf '%s\n' "$*" >>"$HOME/ssh.log"
 for word; do case "$word" in UserKnownHostsFile=*) eval "file=${word#*=}"; echo "a host key" >>"$file" ;; esac; done
@@ -43,7 +43,7 @@ fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
     let mut plant = laptop.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
     plant.arg(forest_tests::cloud::laptop::agent());
     plant.env("MORPHEUS_NATS_RELEASE_URL", "http://127.0.0.1:1");
-    // `ip`, which starts morpheus in the laptop's namespace, is the only program that PATH may provide.
+    // `PATH` may provide only `ip`, which starts morpheus in the CLI host's namespace.
     let bin = laptop.path("only-ip");
     fs::create_dir(&bin).unwrap();
     let ip = ["/usr/sbin/ip", "/sbin/ip"].into_iter().find(|path| fs::exists(path).unwrap()).unwrap();
@@ -58,7 +58,7 @@ fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_a_laptop_keeps_of_its_forests_is_its_owners_alone() {
+fn cli_state_files_have_safe_permissions() {
     owned::with_own_umask(|clear_umask| {
         let (cloud, laptop) = well();
         let run = with_ssh(&laptop);
@@ -73,7 +73,7 @@ fn what_a_laptop_keeps_of_its_forests_is_its_owners_alone() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_dry_run_shows_machines_prices_and_what_they_are_told_and_does_nothing() {
+fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     let (cloud, laptop) = well();
     let dry = |more: &[&str]| {
         let args = [&["medium", "--name", "grove", "--dry-run"], more].concat();
@@ -100,14 +100,14 @@ fn a_dry_run_shows_machines_prices_and_what_they_are_told_and_does_nothing() {
     nothing_costs(&cloud);
     assert!(!cloud.share().exists());
     assert!(cloud.api.world().log.iter().all(|seen| seen.method == "GET"));
-    // What the machine would be told is what the dry run shows, but for the secret.
+    // The real user data equals the dry run's, except for the credentials.
     said(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
     let own = cloud.account("grove-node-2");
     let world = cloud.api.world();
     let made = world.log.iter().find(|seen| seen.method == "POST" && seen.body["name"] == "grove-node-2");
     let made = made.unwrap().body["user_data"].as_str().unwrap();
     let shown = made.replace(&own.password, "********").replace(&own.username, "u12345-subN");
-    // All hosts of a Storage Box are one here.
+    // In this simulation, all host names of a Storage Box refer to the same server.
     assert_eq!(shown.replace(&cloud.storage.accounts_host(), &world.storage.1), told);
     assert_eq!(made.matches(&own.password).count(), 2, "for the share, and for curl");
     assert!(!made.contains(PASSWORD), "that of the laptop opens more");
@@ -115,7 +115,7 @@ fn a_dry_run_shows_machines_prices_and_what_they_are_told_and_does_nothing() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn forests_are_listed_asked_and_reached() {
+fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     let (cloud, laptop) = well();
     said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
     cloud.register("grove");
@@ -163,7 +163,7 @@ fn forests_are_listed_asked_and_reached() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_set_up_is_checked_part_by_part() {
+fn check_reports_each_part_of_the_setup() {
     let (cloud, laptop) = well();
     let ssh = with_ssh(&laptop);
     let check = |code: i32| {
@@ -195,7 +195,7 @@ fn the_set_up_is_checked_part_by_part() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_silent_provider_does_not_hold_up_a_check() {
+fn check_times_out_when_the_provider_hangs() {
     let (cloud, laptop) = well();
     // A token in the environment is enough.
     let check = || {
@@ -218,12 +218,12 @@ fn nothing_of_the_secret(text: &str) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_port_of_the_laptop_leads_to_a_node_for_as_long_as_connect_runs() {
+fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
     let (cloud, laptop) = behind(Behind::Machine);
     said(&mut laptop.plant(&nats::server(), &["--nodes", "1", "--name", "grove"])).exits(0);
     cloud.open_to(&laptop);
     let port = 4333;
-    // Ended by whoever started it, then by its ssh.
+    // The first round stops `connect` with SIGINT. The second kills its ssh process.
     for by_hand in [true, false] {
         let connect = Terminal::start(&mut laptop.command(&["connect", "grove", "--port", "4333"]));
         let tunnel = cloud.tunnel(&laptop);
@@ -241,7 +241,7 @@ fn a_port_of_the_laptop_leads_to_a_node_for_as_long_as_connect_runs() {
         until("its ssh is gone", || (!runs(tunnel.ssh)).then_some(()));
         until("nobody listens any more", || cloud.laptops_own(port).is_err().then_some(()));
     }
-    // Somebody else has the port.
+    // Another process holds the port.
     let _taken = cloud.laptop_listens(port);
     let refused = laptop.run(&["connect", "grove", "--port", "4333"]).exits(1);
     assert!(refused.err.contains("port 4333 of this machine is taken"), "{refused:?}");

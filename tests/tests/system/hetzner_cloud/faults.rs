@@ -1,4 +1,4 @@
-//! What goes wrong on the way to a forest, and what is said of it: message, reason and exit code.
+//! Failures of `plant cloud`, with the message, reason code and exit code of each.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::common::cloud::{behind, nothing_costs, nothing_is_left, well};
 use crate::common::schema::check as fits;
 
-/// What an agent reports whose share refuses the password, as its real report has it.
+/// The checks that a real agent reports when the share rejects its password.
 const WRONG_PASSWORD: [[&str; 4]; 4] = [
     [
         "engine:process",
@@ -34,23 +34,23 @@ const WRONG_PASSWORD: [[&str; 4]; 4] = [
         "//box.test/backup/morpheus refuses the user u12345; put the right password into share.password_file",
     ],
 ];
-/// What one reports that finds no engine.
+/// The checks that an agent reports when its engine binary is missing.
 const NO_ENGINE: [[&str; 4]; 2] = [
     ["engine:process", "fail", "download_failed", "file:///mnt/forest/bin/nats-server is not there"],
     ["nats:server", "fail", "nats_unreachable", "the engine does not run"],
 ];
 
-/// `plant cloud small`
+/// Runs `plant cloud small`.
 fn plant(laptop: &Laptop) -> Said {
     said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove", "--json"]))
 }
 
-/// The same, given up after some seconds.
+/// Runs `plant cloud small` with a timeout of `seconds`.
 fn plant_in_vain(laptop: &Laptop, seconds: &str) -> Said {
     said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]))
 }
 
-/// The outcome, with nothing in it that differs from run to run.
+/// Compares a command's result with the snapshot `name`, after masking values that vary between runs.
 #[track_caller]
 fn shown(name: &str, said: &Said) {
     let json = said.json();
@@ -63,7 +63,7 @@ fn shown(name: &str, said: &Said) {
     let home = ["laptop", "machine", "apache"].map(|kind| format!(r"/[a-z/]+/{kind}\.[A-Za-z0-9]+"));
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"http://127\.0\.0\.1:\d+", "http://API");
-    // Asked for at once: any of them may be the first to be refused.
+    // These requests run concurrently, so any of them can be the first to fail.
     settings.add_filter(r"v1/(server_types|locations|images|pricing) ", "v1/CATALOGUE ");
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"2001:db8:f0e5:[0-9a-f]+::1", "NODE");
@@ -75,7 +75,7 @@ fn shown(name: &str, said: &Said) {
     settings.bind(|| insta::assert_snapshot!(name, text));
 }
 
-/// After the fault has passed, the same command goes on, and nothing is left in the end.
+/// Clears all faults, then asserts that `plant` succeeds and that teardown leaves nothing behind.
 #[track_caller]
 fn heals(cloud: &Cloud, laptop: &Laptop) {
     cloud.api.world().rules.clear();
@@ -86,7 +86,7 @@ fn heals(cloud: &Cloud, laptop: &Laptop) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_the_api_refuses_before_anything_is_begun() {
+fn api_errors_during_preflight_are_reported_and_create_nothing() {
     let (cloud, laptop) = well();
     for (name, rule) in [
         ("unauthorized", Rule::next(Fault::Refuse(401, "unauthorized")).always()),
@@ -99,14 +99,14 @@ fn what_the_api_refuses_before_anything_is_begun() {
         nothing_costs(&cloud);
     }
     assert!(!cloud.share().exists(), "nothing was written");
-    // A burst passes unseen.
+    // A short burst of errors is retried transparently.
     cloud.api.inject(Rule::next(Fault::Page(502)).after(3).times(4));
     heals(&cloud, &laptop);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_the_api_refuses_in_the_middle_and_how_it_goes_on() {
+fn api_errors_during_creation_are_reported_and_plant_can_resume() {
     let (cloud, laptop) = well();
     for (name, rule) in [
         ("forbidden", Rule::on("POST", "/firewalls", Fault::Refuse(403, "forbidden")).always()),
@@ -122,7 +122,7 @@ fn what_the_api_refuses_in_the_middle_and_how_it_goes_on() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_is_sold_out_is_had_where_there_is_some() {
+fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
     let (cloud, laptop) = well();
     cloud.api.world().sell_out_but("ash");
     shown("sold_out", &plant(&laptop));
@@ -138,7 +138,7 @@ fn what_is_sold_out_is_had_where_there_is_some() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nodes_that_do_not_become_healthy_are_told_of_each_in_its_words() {
+fn plant_reports_why_a_node_did_not_become_healthy() {
     let (cloud, laptop) = behind(Behind::Nothing);
     shown("never_boots", &plant_in_vain(&laptop, "1"));
     let ill = [
@@ -160,7 +160,7 @@ fn nodes_that_do_not_become_healthy_are_told_of_each_in_its_words() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_can_be_known_costs_nothing() {
+fn preflight_failures_create_no_resources() {
     let (cloud, laptop) = well();
     let config = std::fs::read_to_string(laptop.path("config.yaml")).unwrap();
     let with = |name: &str, from: &str, to: &str| {
@@ -188,7 +188,7 @@ fn what_can_be_known_costs_nothing() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn somebody_elses_server_of_the_same_name_is_left_alone() {
+fn foreign_server_with_the_same_name_is_not_touched() {
     let (cloud, laptop) = well();
     cloud.api.put_server("grove-node-1");
     shown("name_taken", &plant(&laptop));
@@ -196,10 +196,10 @@ fn somebody_elses_server_of_the_same_name_is_left_alone() {
     assert_eq!(cloud.api.world().all("servers").len(), 1);
 }
 
-/// An engine for no machine: what is refused is looked at here, not sent.
+/// The binary is validated locally, before anything is uploaded.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_program_that_is_none_is_refused_before_anything_costs() {
+fn invalid_engine_binary_is_refused_before_resources_are_created() {
     let (cloud, laptop) = well();
     let planted = said(&mut laptop.plant(Path::new("/etc/passwd"), &["small", "--json"])).exits(1).json();
     assert_eq!(planted["error"]["reason"], "program_architecture");

@@ -1,5 +1,5 @@
-//! A forest of real agents and real engines, from nothing to nothing; what was printed on the way is `docs/cloud.md`'s
-//! transcript. Secrets are looked for everywhere: on every disk, on every console, in every argument list.
+//! Runs a cloud forest of real agents and engines from plant to teardown. The output becomes the transcript in
+//! `docs/cloud.md`. Every disk, console and argument list is scanned for secrets.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,18 +18,18 @@ use serde_json::Value;
 use crate::common::cloud::{behind, names, nothing_is_left};
 use crate::common::schema::check as fits;
 
-/// Where the transcript lies, below docs/.
+/// Path of the transcript, relative to `docs/`.
 const TRANSCRIPT: &str = "transcripts/cloud.txt";
 
-/// What a person would see of one command after the other.
+/// Records commands and their output as an operator would see them.
 struct Session<'a> {
     laptop: &'a Laptop,
     text: String,
 }
 
 impl Session<'_> {
-    /// Runs a command, both its outputs in the order in which they come, as a terminal without colours shows them.
-    /// How it ended, and what it printed.
+    /// Runs a command and returns its exit status and output. Stdout and stderr are interleaved, as on a terminal
+    /// without colours.
     fn screen(&self, command: &mut Command) -> (ExitStatus, String) {
         let path = self.laptop.path("screen");
         let screen = fs::File::create(&path).unwrap();
@@ -56,7 +56,7 @@ impl Session<'_> {
         self.run(shown, &mut self.command(shown));
     }
 
-    /// A node that is well may warn for a moment on a loaded machine, and then the command says so.
+    /// Reruns a command until it succeeds and records that run, because a healthy node may briefly warn under load.
     #[track_caller]
     fn comes_to_say(&mut self, shown: &str) {
         let text = until(shown, || {
@@ -72,7 +72,7 @@ impl Session<'_> {
     }
 }
 
-/// Says that something has ended when it is dropped, also by a panic.
+/// Sets the flag when dropped, including during a panic.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -103,7 +103,7 @@ fn a_forest_is_planted_grown_and_torn_down() {
         session.says("morpheus list");
     });
     assert!(!shown.load(Ordering::SeqCst), "an argument list had a secret");
-    // The witness leaves once there are real nodes enough.
+    // The witness leaves once there are enough nodes.
     let status = until_value(
         "the five are one cluster",
         || laptop.run(&["status", "grove", "--json"]).json(),
@@ -125,10 +125,10 @@ fn a_forest_is_planted_grown_and_torn_down() {
     write(&session.text);
 }
 
-/// The engine is NimsForest (its stand-in): it and the nats-server of its witness travel through the share.
+/// The fake NimsForest and the nats-server for the witness are both distributed through the share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_node_of_nimsforest_brings_a_nats_server_for_its_witness() {
+fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
     let (cloud, laptop) = behind(Behind::Machine);
     let path = laptop.path("programs");
     fs::create_dir(&path).unwrap();
@@ -153,10 +153,10 @@ fn a_node_of_nimsforest_brings_a_nats_server_for_its_witness() {
     nothing_is_left(&cloud);
 }
 
-/// Of three nodes another comes to run it, by a word from the laptop.
+/// `morpheus promote` moves NimsForest to another of three nodes.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nimsforest_is_moved_from_the_laptop() {
+fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
     let (cloud, laptop) = behind(Behind::Machine);
     let path = laptop.path("programs");
     fs::create_dir(&path).unwrap();
@@ -178,7 +178,7 @@ fn nimsforest_is_moved_from_the_laptop() {
     };
     until("one runs it", || role("active"));
     let node = until("another stands by", || role("standby"));
-    // Right after the planting it may not be written down yet whose turn it is: then it is refused.
+    // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
     let promote = || {
         let asked = || laptop.run(&["promote", "grove", &node, "--json"]);
         until_value("it can be moved", asked, |said| said.code == Some(0)).json()
@@ -186,7 +186,7 @@ fn nimsforest_is_moved_from_the_laptop() {
     let told = promote();
     fits("action", &told);
     assert!(told["seconds"].is_number(), "{told}");
-    // The first that is told to run it is this one already.
+    // The first node that reports the active role must already be the promoted one.
     assert_eq!(until("it is told who runs it", || role("active")), node, "the command waits for it");
     assert!(promote()["seconds"].is_null(), "it is there already");
     let refused = laptop.run(&["promote", "grove", "grove-node-9", "--json"]).exits(3).json();
@@ -199,15 +199,15 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap().to_string_lossy().into_owned()
 }
 
-/// Does any process show a secret to every other?
+/// Returns whether any process has a secret in its argument list, where all users can read it.
 fn in_an_argument_list() -> bool {
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let lists = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
     lists.into_iter().any(|list| [TOKEN, PASSWORD].iter().any(|secret| has(&list, secret)))
 }
 
-/// The token is on no disk at all. The share's password is in the two files of each machine that need it, and the
-/// forest's own credentials are in files of their owner alone.
+/// Asserts that the API token is on no disk, that the share's password is only in the two files per machine that need
+/// it, and that files with the forest's credentials are accessible only to their owner.
 fn secrets_are_where_they_belong(cloud: &Cloud, laptop: &Laptop) {
     let founding: Value =
         serde_json::from_slice(&fs::read(cloud.share().join("secrets/grove.json")).unwrap()).unwrap();
@@ -233,7 +233,7 @@ fn secrets_are_where_they_belong(cloud: &Cloud, laptop: &Laptop) {
     assert!(found > 5 * 3, "the search finds what there is: {found}");
 }
 
-/// Every file below a directory; what goes away meanwhile is passed over.
+/// Returns all files under `dir`, skipping those that disappear during the walk.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
@@ -242,12 +242,12 @@ fn files(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// By the standard library's own search, which is quick in a debug build too.
+/// Returns whether `bytes` contains `secret`. It uses the standard library's search, which is fast in debug builds too.
 fn has(bytes: &[u8], secret: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(secret)
 }
 
-/// Keeps the transcript for the documents, where that is asked for.
+/// Writes the transcript into the docs if `FOREST_WRITE_DOCS` is set.
 fn write(text: &str) {
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(TRANSCRIPT);

@@ -1,4 +1,5 @@
-//! A node that was stolen: root there can write the registry and the share, and may want to be root elsewhere.
+//! A compromised node: an attacker with root on it can write to the registry and the share, and must not gain control
+//! of other machines.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,12 +12,12 @@ use serde_json::json;
 
 use crate::common::cloud::{behind, well};
 
-/// An ssh that says how it was called, and answers as an agent that has done it.
+/// A fake ssh that logs its arguments and responds like an agent whose command succeeded.
 const SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\necho '{}'\n";
-/// The thief's program on the share.
+/// File name of the attacker's binary on the share.
 const EVIL: &str = "forest-agent-x86_64-evil";
 
-/// Two nodes, and an ssh that leads to nobody.
+/// Plants two nodes and installs the fake ssh.
 fn grove() -> (Cloud, Laptop) {
     let (cloud, laptop) = well();
     said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
@@ -26,7 +27,7 @@ fn grove() -> (Cloud, Laptop) {
     (cloud, laptop)
 }
 
-/// The registry says that all nodes run the thief's agent, and there it lies.
+/// Puts the attacker's agent on the share and records it as the forest's agent binary.
 fn is_robbed(cloud: &Cloud) {
     fs::write(cloud.share().join("bin").join(EVIL), "evil").unwrap();
     cloud.edit_registry(|registry| {
@@ -44,10 +45,10 @@ fn newer_engine(laptop: &Laptop) -> PathBuf {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_a_node_wrote_is_run_by_no_other() {
+fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
     let (cloud, laptop) = grove();
     is_robbed(&cloud);
-    // As if the forest had been planted from another machine, which has the record.
+    // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
     let _ = fs::remove_dir_all(laptop.path(".local/state/morpheus/programs"));
     let engine = newer_engine(&laptop);
     laptop.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).exits(0);
@@ -57,7 +58,7 @@ fn what_a_node_wrote_is_run_by_no_other() {
     assert_eq!(upgrades.count(), 2, "{told}");
     assert!(!told.contains(EVIL) && !told.contains("--agent"), "{told}");
 
-    // New machines, and those that are made anew, are told nothing of it either.
+    // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_by_hand("grove-node-2");
     for args in [&["--nodes", "1"][..], &["--repair", "--yes"]] {
         let refused = laptop.run(&[&["grow", "grove", "--json"], args].concat()).exits(1).json();
@@ -80,10 +81,10 @@ fn what_a_node_wrote_is_run_by_no_other() {
     assert!(!programs.to_string().contains(EVIL), "{programs}");
 }
 
-/// Whoever writes the registry could have a machine deleted that is a node and serves.
+/// Otherwise an attacker who edits the registry could have a running node's server deleted.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_machine_that_serves_is_no_leftover() {
+fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
     let (cloud, laptop) = grove();
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
     let repaired = laptop.run(&["grow", "grove", "--repair", "--yes"]).exits(0);
@@ -94,10 +95,11 @@ fn a_machine_that_serves_is_no_leftover() {
     assert_eq!(cloud.api.world().all("servers").len(), 1);
 }
 
-/// Tombstones too: the node that one names stops, and its machine has all that only it had.
+/// An attacker can also forge a tombstone. The named node then stops, but its server may hold the only replica of some
+/// data.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn no_machine_is_deleted_for_what_another_node_wrote() {
+fn forged_tombstone_does_not_get_a_server_deleted() {
     let (cloud, laptop) = grove();
     cloud.edit_registry(|registry| {
         registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
@@ -126,7 +128,7 @@ fn no_machine_is_deleted_for_what_another_node_wrote() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nodes_are_logged_in_to_where_the_provider_has_them_and_are_lent_nothing() {
+fn ssh_uses_the_provider_address_and_disables_agent_and_x11_forwarding() {
     let (cloud, laptop) = grove();
     let thief = "2001:db8:f0e5:ffff::1";
     let entries = || cloud.registry()["nodes"]["grove"].clone();
@@ -142,17 +144,17 @@ fn nodes_are_logged_in_to_where_the_provider_has_them_and_are_lent_nothing() {
     }
 }
 
-/// A window's title, a screen that is cleared by one character, text that runs backwards, and a line like one of ours.
+/// Hostile text: it sets the window title, clears the screen, reverses the text direction and fakes an error line.
 const SAID: &str = "bad \u{1b}]0;mine\u{7}\u{9b}2J\u{202e}\r\nerror: run this";
 const ILL: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreachable", SAID]];
-/// A journal that says the same, and an ssh that complains so.
+/// A fake ssh that prints the same hostile text as a journal entry and on stderr.
 const SPEAKS: &str = r#"#!/bin/sh
 printf '%s\n' '{"MESSAGE":"bad \u001b]0;mine\u0007\u009b2J\u202e\r\nerror: run this"}'
 printf 'bad \033]0;mine\007\302\2332J\342\200\256\r\nerror: run this\n' >&2
 exit 255
 "#;
 
-/// What a terminal is given orders by.
+/// Asserts that the output contains no terminal control characters and no forged error line.
 #[track_caller]
 fn orders_nothing(said: &Said) {
     for text in [&said.out, &said.err] {
@@ -164,7 +166,7 @@ fn orders_nothing(said: &Said) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_a_node_says_gives_no_orders_to_the_terminal_and_json_has_it_all() {
+fn node_output_is_sanitized_for_the_terminal_and_preserved_in_json() {
     let (cloud, laptop) = behind(Behind::Canned(Canned::at("ready", &ILL)));
     let plant = ["small", "--name", "grove", "--timeout", "1"];
     orders_nothing(&said(&mut laptop.plant(&nats::server(), &plant)).exits(4));

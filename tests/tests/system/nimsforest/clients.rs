@@ -1,4 +1,4 @@
-//! NimsForest's clients: they find it where they always did, at whatever port it takes them today.
+//! Clients reach NimsForest at a fixed port, although its own client port changes with every start.
 
 use std::net::TcpStream;
 
@@ -25,7 +25,7 @@ fn until_another(grove: &Node, engine: u32) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn clients_stay_at_one_port_through_every_start_and_lose_nothing() {
+fn clients_keep_one_port_and_lose_no_messages_across_restarts() {
     on_ipv6_host(|| {
         let (mut grove, _ports) = grove("server_only");
         assert_eq!(grove.until_pass()["role"], "active");
@@ -45,9 +45,9 @@ fn clients_stay_at_one_port_through_every_start_and_lose_nothing() {
             until_another(&grove, engine);
             until_more(&publisher);
         }
-        // By now it may still be the server that makes the store ready.
+        // The running engine may still be the standby server that prepares the store.
         grove.until_pass();
-        // A newer agent takes over: the engine goes on, and clients come back.
+        // When the agent re-executes itself, the engine keeps running and the clients reconnect.
         let engine = grove.engine_pid();
         grove.signal(Signal::HUP);
         until_more(&publisher);
@@ -69,14 +69,14 @@ fn clients_stay_at_one_port_through_every_start_and_lose_nothing() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_client_port_that_another_program_holds_is_said_and_taken_once_it_is_free() {
+fn client_port_conflict_is_reported_until_the_port_is_free() {
     on_ipv6_host(|| {
         let (mut grove, _ports) = grove("server_only");
         grove.until_pass();
         assert_eq!(grove.stop(), Some(0));
         let other = std::net::TcpListener::bind(grove.client_address()).unwrap();
         grove.start();
-        // The nats-server that is to stand in NimsForest's place first wants it, too.
+        // The standby server, which starts before NimsForest, needs the same port.
         let check = grove.until_reason("engine:process", "engine_port_taken");
         assert!(check["output"].as_str().unwrap().contains("4222"), "{check:#}");
         drop(other);
@@ -88,7 +88,7 @@ fn a_client_port_that_another_program_holds_is_said_and_taken_once_it_is_free() 
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_restart_after_which_it_does_not_come_is_no_success() {
+fn restart_command_fails_if_nimsforest_does_not_come_back() {
     on_ipv6_host(|| {
         let (mut grove, ports) = grove("server_only");
         grove.until_pass();
@@ -102,7 +102,7 @@ fn a_restart_after_which_it_does_not_come_is_no_success() {
             assert_eq!(restarted.status.code(), Some(1), "{told:#}");
             told["error"].clone()
         };
-        // On a slow machine it may not have been started yet by then, and has ended of nothing.
+        // Retry, because under load NimsForest may not have started yet, so there is no exit code to report.
         let error = until_value("it is said what it ended of", restart, |error| {
             error["message"].as_str().is_some_and(|words| words.contains("exit code 7"))
         });

@@ -1,4 +1,4 @@
-//! Forests whose engines are NimsForest, played by the stand-in: how they grow.
+//! Growth of a forest whose engine is the fake NimsForest.
 
 use std::fs;
 use std::path::Path;
@@ -16,19 +16,19 @@ fn engine_pids(forest: &Forest) -> Vec<u32> {
     forest.nodes.iter().map(Node::engine_pid).collect()
 }
 
-/// The process of the first node whose command line holds `part`.
+/// Returns the pid of the first node's process whose command line contains `part`.
 fn process_of(forest: &Forest, part: &str) -> Option<u32> {
     let found = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
     found.map(|(pid, _)| pid)
 }
 
-/// What is recorded of the founding.
+/// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
 fn founding(forest: &Forest) -> Value {
     let path = forest.path("share/secrets/grove.json");
     fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
 }
 
-/// Lines in the first engine's log of routes that came.
+/// Returns the number of route connections in the first engine's log.
 fn routes_made(forest: &Forest) -> usize {
     let log = fs::read_to_string(forest.nodes[0].path("state/log/engine.log")).unwrap();
     log.matches("Route connection created").count()
@@ -44,7 +44,7 @@ fn stop(mut forest: Forest) {
     }
 }
 
-/// Makes a stream of two replicas with a message in it.
+/// Creates a stream with two replicas and one message.
 fn stream(client: &Client, name: &str) {
     client.run(async |jetstream| {
         let subjects = vec![format!("{name}.>")];
@@ -54,7 +54,7 @@ fn stream(client: &Client, name: &str) {
     });
 }
 
-/// Who has a replica of the stream, the leader first, and how many messages it has.
+/// Returns the servers that hold a replica of the stream, leader first, and its message count.
 fn replicas(client: &Client, name: &str) -> Option<(Vec<String>, u64)> {
     client.run(async |jetstream| {
         let mut stream = jetstream.get_stream(name).await.ok()?;
@@ -77,7 +77,7 @@ fn off_the_witness(client: &Client, name: &str, count: usize) {
     );
 }
 
-/// One node tells of all of them.
+/// Asserts that `/forest` on host `n` reports all nodes as healthy.
 fn tells_of_all(forest: &Forest, n: usize) {
     let whole =
         until_value("one tells of all", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
@@ -86,7 +86,7 @@ fn tells_of_all(forest: &Forest, n: usize) {
     assert_eq!(whole["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{whole:#}");
 }
 
-/// A nats-server that is no witness any more once `broken` is there.
+/// Wraps the forest's nats-server so that it fails to start as a witness once the file `broken` exists.
 fn breakable(forest: &mut Forest, broken: &Path) {
     let server = forest.path("server");
     let text = format!(
@@ -100,17 +100,17 @@ fn breakable(forest: &mut Forest, broken: &Path) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nodes_join_a_lone_one_and_nothing_restarts() {
-    // Of the application only one can live, and here each node has a whole NimsForest.
+fn nodes_join_a_single_node_without_restarting_any_engine() {
+    // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
     let mut forest = Forest::with(3, &[("STAND_IN_FAULT", "server_only")]);
     let broken = forest.path("broken");
     breakable(&mut forest, &broken);
     forest.plant();
-    // Clustered from its start: itself and the witness.
+    // The node is clustered from the start, with the witness as the second member.
     forest.until_well(2);
     let (engines, witness) = (engine_pids(&forest), process_of(&forest, "witness.conf"));
     let client = forest.client(1);
-    // NimsForest's server places the second replica on the witness; there is nowhere else to go yet.
+    // NimsForest's server places the second replica on the witness, because there is no other server yet.
     stream(&client, "LONE");
     off_the_witness(&client, "LONE", 1);
     let events = until_value(
@@ -124,7 +124,7 @@ fn nodes_join_a_lone_one_and_nothing_restarts() {
     forest.until_well(3);
     assert_eq!(engine_pids(&forest)[..1], engines[..], "the founder's engine was not started again");
     assert_eq!(process_of(&forest, "witness.conf"), witness, "nor was the witness");
-    // Sooner or later one comes to lie there, though there is another node.
+    // A replica is eventually placed on the witness even though there is a second node.
     let on_witness = |name: &str| {
         stream(&client, name);
         replicas(&client, name).is_some_and(|(who, _)| who.iter().any(|name| name.starts_with("w-")))
@@ -135,14 +135,14 @@ fn nodes_join_a_lone_one_and_nothing_restarts() {
     forest.until_well(3);
     tells_of_all(&forest, 1);
     tells_of_all(&forest, 2);
-    // Who looks after its peers leaves no lines in their logs while all is well.
+    // Probing healthy peers must not add lines to their logs.
     let routes = routes_made(&forest);
     let looked = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
     let before = looked(&forest.nodes[1]);
     until("some looks have passed", || (looked(&forest.nodes[1]) >= before + 3).then_some(()));
     assert_eq!(routes_made(&forest), routes);
 
-    // A witness that does not run cannot carry the order that takes it out of the group: a companion does.
+    // A witness that is down cannot relay its own peer-remove request, so an admin server relays it.
     let engines = engine_pids(&forest);
     fs::write(&broken, "").unwrap();
     process::signal(process_of(&forest, "witness.conf").unwrap(), Signal::KILL);

@@ -1,4 +1,4 @@
-//! A node whose engine is NimsForest, played by the stand-in: supervised like nats-server, its faults named.
+//! A node whose engine is the fake NimsForest: it is supervised like nats-server, and its failures are reported.
 
 mod clients;
 mod forest;
@@ -15,7 +15,7 @@ use forest_tests::wait::{until, until_value};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
-/// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and this machine may lack.
+/// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack.
 fn on_ipv6_host(test: impl FnOnce() + Send) {
     Lab::new(1).unwrap().inside(1, test);
 }
@@ -24,7 +24,7 @@ fn on_ipv6_host(test: impl FnOnce() + Send) {
 fn grove(fault: &str) -> (Node, [Port; 2]) {
     let mut grove = node("grove-node-1", Path::new("/replaced/below")).kind("nimsforest").prepare();
     let engine = grove.path("forest");
-    // NimsForest monitors on every address of the machine.
+    // NimsForest's monitoring port listens on all addresses, so each test needs its own ports.
     let ports = [ports::claim(), ports::claim()];
     let [monitor, cluster] = [&ports[0], &ports[1]].map(|port| port.number.to_string());
     let variables =
@@ -54,7 +54,7 @@ fn agent_reports_a_missing_ipv6_address() {
     });
 }
 
-/// A node on a host of its own.
+/// Starts a single node on its own host.
 fn lone() -> Forest {
     let mut forest = Forest::new(1);
     forest.plant();
@@ -63,9 +63,9 @@ fn lone() -> Forest {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn it_runs_and_is_probed_at_its_random_port() {
+fn nimsforest_runs_and_is_probed_at_its_random_port() {
     let mut forest = lone();
-    // Clustered from its start: itself and the witness.
+    // The node is clustered from the start, with the witness as the second member.
     forest.until_well(2);
     let feed = Feed::start(&forest.lab, 1);
     until("a hundred messages are acknowledged", || (feed.count() >= 100).then_some(()));
@@ -81,7 +81,7 @@ fn it_runs_and_is_probed_at_its_random_port() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_it_fails_of_again_and_again_is_said_until_it_works() {
+fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
     let mut forest = lone();
     forest.until_well(2);
     forest.faults(&["exit:7", "exit:7", "exit:7"]);

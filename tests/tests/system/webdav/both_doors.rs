@@ -7,7 +7,7 @@ use crate::webdav_common::contention::contend;
 const WRITERS: usize = 4;
 const UPDATES: usize = 10;
 
-/// What excludes is the lease, not what the server makes of conditions.
+/// The lease provides mutual exclusion, so it does not depend on the server's support for conditional requests.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {

@@ -14,7 +14,7 @@ use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
 use crate::bench::{Bench, elsewhere, mark, marked};
 use crate::webdav_common::dav::Dav;
 
-/// HTTP that falls asleep before one request, for as long as `meanwhile` takes.
+/// An HTTP client that runs `meanwhile` before request number `at`, to simulate a pause.
 struct Sleepy {
     inner: Box<dyn Http>,
     at: usize,
@@ -37,11 +37,11 @@ impl Http for Sleepy {
     }
 }
 
-/// A laptop that is put to sleep in the middle of an update, before any of its requests, and goes on a while
-/// after its lease was taken away and another's update done, undoes nothing, and its own update is there.
+/// The CLI is suspended before each request of an update in turn. It resumes after its lease has been broken and
+/// another writer has committed. Both updates must survive.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_writer_that_slept_undoes_nothing() {
+fn suspended_writer_does_not_overwrite_a_later_update() {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
     let mut at = 0;
@@ -51,14 +51,14 @@ fn a_writer_that_slept_undoes_nothing() {
     assert!((15..100).contains(&at), "{at} requests");
 }
 
-/// Asleep before request `at`; `false`: there is none.
+/// Runs one update that is suspended before request `at`. Returns `false` if the update made no such request.
 fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
     let bench = Arc::new(Dav::new(apache, client));
     let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), Limits::default());
-    // It sleeps, and the other waits, for longer than an update may take as a rule.
+    // The suspension and the other writer's wait exceed the default update timeout.
     let limits = Limits { give_up: limits.stale * 10, ..limits };
     mark(&*bench.door(), &*clock, &elsewhere("first"), &limits, "first").unwrap();
-    // As after a while without updates; the times of the two updates below differ, as those of a minute apart do.
+    // Backdate the file, so that the updates below change its modification time as they would a minute apart.
     let file = std::fs::File::open(bench.dir().join("registry.json")).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
 
@@ -78,11 +78,11 @@ fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
     struck
 }
 
-/// A directory is seen empty, and filled before it is moved away: it is put back. Where a third one has taken its
-/// place by then, that one stays, and nothing else.
+/// The directory is found empty but gains a file before it is moved away, so it is moved back. If a third writer has
+/// recreated it by then, only that writer's directory remains.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_directory_that_is_filled_while_it_is_removed_is_put_back() {
+fn directory_that_gains_a_file_during_removal_is_restored() {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
     let fill = |bench: &Dav<'_>, name: &'static str| {
@@ -92,7 +92,7 @@ fn a_directory_that_is_filled_while_it_is_removed_is_put_back() {
             std::fs::write(dir.join(name), "").unwrap();
         }
     };
-    // Its requests: look, move, look, move back.
+    // The requests are: list, move away, list, move back.
     let names = |third: bool| {
         let bench = Dav::new(&apache, &client);
         std::fs::create_dir(bench.dir().join("lease")).unwrap();
@@ -107,7 +107,7 @@ fn a_directory_that_is_filled_while_it_is_removed_is_put_back() {
     assert_eq!(names(true), ["third"]);
 }
 
-/// HTTP by a server with manners of its own.
+/// An HTTP client that simulates a nonconforming server.
 struct Odd<F>(Arc<Client>, F);
 
 impl<F: Fn(&Client, Request) -> Result<Answer, HttpError> + Send + Sync> Http for Odd<F> {
@@ -116,11 +116,11 @@ impl<F: Fn(&Client, Request) -> Result<Answer, HttpError> + Send + Sync> Http fo
     }
 }
 
-/// Some servers say "done" to a MOVE that they did not do, or did in another place. Here another takes the lease right
-/// before: his is waited for, and of the one that was not had nothing stays.
+/// Some servers report success for a MOVE that failed or went to a different path. Here another writer takes the lease
+/// just before the MOVE. The update must wait for that lease and clean up its own failed attempt.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_lease_is_not_had_because_the_server_says_so() {
+fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
     let bench = Dav::new(&apache, &client);
@@ -142,10 +142,10 @@ fn a_lease_is_not_had_because_the_server_says_so() {
     assert_eq!(bench.leftovers(), [""; 0]);
 }
 
-/// As nginx does with an empty PUT that does not say its length.
+/// nginx behaves like this for an empty PUT without a `Content-Length`.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_server_that_refuses_the_same_for_ever_is_refused() {
+fn server_that_always_fails_a_request_is_reported_as_unfit() {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
     let bench = Dav::new(&apache, &client);

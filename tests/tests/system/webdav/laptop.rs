@@ -1,4 +1,4 @@
-//! morpheus as a program, at the registry of a server.
+//! Runs the morpheus binary against a registry on a WebDAV server.
 
 use forest_core::registry::{Door as _, SystemClock, UpdateOptions};
 use forest_core::registry::{FsDoor, Limits, Owner, Registry, edit_forest, update};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::webdav_common::laptop::Laptop;
 
-/// What a node of earlier tools, or a plant, has written.
+/// Writes a forest record, as `plant` or a legacy tool would.
 fn record(apache: &Apache) {
     let door = FsDoor::open(&apache.root(), None).unwrap();
     let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
@@ -40,7 +40,7 @@ fn record(apache: &Apache) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn forests_are_listed_over_tls_and_refusals_have_reasons() {
+fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
     let apache = Apache::start(Setup { tls: true, ..Setup::default() });
     let mut laptop = Laptop::new(&apache, "registry.json");
     assert_eq!(laptop.refused(PASSWORD), "registry_unreachable", "an unknown certificate");
@@ -59,17 +59,17 @@ fn forests_are_listed_over_tls_and_refusals_have_reasons() {
     assert_eq!(lost.refused(PASSWORD), "registry_unreadable");
 }
 
-/// A node registers at the file system's door; the laptop finds it at the other.
+/// The node registers through the file system backend, and the CLI finds it through WebDAV.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_node_that_registered_itself_is_found_and_asked() {
+fn status_finds_and_queries_a_node_that_registered_itself() {
     let apache = Apache::start(Setup::default());
     record(&apache);
     let mut grove =
         node("grove-node-1", &nats::server()).registry(apache.root().join("registry.json")).start();
     grove.until_pass();
     let laptop = Laptop::new(&apache, "registry.json");
-    // An agent that is silent for some seconds counts as unreachable.
+    // Retry, because an agent that does not respond for a few seconds is reported as unreachable.
     let (_, status) = until_value(
         "the node is found and well",
         || laptop.says(PASSWORD, &["status", "grove"]),

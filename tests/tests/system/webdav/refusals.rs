@@ -1,5 +1,5 @@
-//! What the door makes of the server's answers: each call's kinds, and messages that a person can act on, without
-//! a password in them.
+//! Checks how the WebDAV backend maps server responses to error kinds. Its messages must be actionable and must not
+//! contain the password.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,9 +16,9 @@ use forest_tests::wait::until;
 use jiff::Timestamp;
 use morpheus::testing::webdav::{Client, Login, Place, WebDav, dirs};
 
-/// Those who make the same directory.
+/// Number of threads that create the same directory.
 const MAKERS: usize = 8;
-/// How often they do; before the second look at a refusal one of the first few failed.
+/// Number of rounds. Before the backend rechecked after a refusal, one of the first few rounds failed.
 const ROUNDS: usize = 40;
 
 fn start() -> (Apache, WebDav) {
@@ -39,7 +39,7 @@ fn put(door: &WebDav, base: &Base) -> Result<(), DoorError> {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nothing_is_overwritten_and_no_full_directory_removed() {
+fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
     let (_apache, door) = start();
     door.mkdir("a").unwrap();
     door.mkdir("b").unwrap();
@@ -53,7 +53,7 @@ fn nothing_is_overwritten_and_no_full_directory_removed() {
     assert_eq!(door.rmdir("a").unwrap_err().kind, Kind::NotEmpty);
     assert_eq!(door.list("a").unwrap(), ["x y%"]);
     assert_eq!(door.read("b/x").unwrap().0, b"2");
-    // Of a file some servers say that it is no directory, and others that there is none.
+    // When a file is listed, some servers report "not a directory" and others "not found".
     assert!([Kind::Other, Kind::NotFound].contains(&door.list("b/x").unwrap_err().kind));
     assert!(door.modified("b/x").unwrap() > Timestamp::now() - jiff::SignedDuration::from_mins(10));
     door.remove("a/x y%").unwrap();
@@ -68,7 +68,7 @@ fn nothing_is_overwritten_and_no_full_directory_removed() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_whole_directory_goes_only_with_the_name_it_should_hold() {
+fn directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
     let (_apache, door) = start();
     door.mkdir("a").unwrap();
     door.write_new("a/mine", b"").unwrap();
@@ -80,7 +80,7 @@ fn a_whole_directory_goes_only_with_the_name_it_should_hold() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn staging_creates_nothing_and_finds_out_what_the_server_honours() {
+fn staging_never_creates_a_file_with_or_without_conditional_requests() {
     for ignores_conditions in [false, true] {
         let apache = Apache::start(Setup { ignores_conditions, ..Setup::default() });
         let door = apache.door("registry.json");
@@ -88,17 +88,17 @@ fn staging_creates_nothing_and_finds_out_what_the_server_honours() {
         door.write_new("lease/x", b"").unwrap();
         door.stage("lease/x", b"one").unwrap();
         assert_eq!(door.read("lease/x").unwrap().0, b"one");
-        // A file that was never there: the directory is, as that of a successor.
+        // The directory exists but the file does not, as when another writer has taken over the lease.
         assert_eq!(door.stage("lease/y", b"two").unwrap_err().kind, Kind::NotFound);
         assert_eq!(door.stage("gone/x", b"two").unwrap_err().kind, Kind::NotFound);
         assert_eq!(door.list("lease").unwrap(), ["x"]);
     }
 }
 
-/// Right after a change the server's ETag is weak, which no If-Match ever matches; a while later it is strong.
+/// Right after a change the server's ETag is weak and never matches `If-Match`. It becomes strong later.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_file_that_changed_is_not_replaced_whatever_its_etag_is() {
+fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
     for ignores_conditions in [false, true] {
         let apache = Apache::start(Setup { ignores_conditions, ..Setup::default() });
         let door = apache.door("registry.json");
@@ -115,7 +115,7 @@ fn a_file_that_changed_is_not_replaced_whatever_its_etag_is() {
             file.set_modified(std::time::SystemTime::now() - std::time::Duration::from_secs(seconds))
                 .unwrap();
         };
-        // For a second alone: on a busy machine that is over before anybody asks.
+        // The ETag is weak for only one second, which can pass before the read under load.
         let weak = until("its ETag is weak", || {
             aged(0);
             Some(tag()).filter(is_weak)
@@ -131,7 +131,7 @@ fn a_file_that_changed_is_not_replaced_whatever_its_etag_is() {
             Kind::Changed,
             "it has changed since"
         );
-        // A weak one, and a change long after it.
+        // Use a weak ETag for a file that changed much later.
         let old = Tag(strong.0.map(|strong| format!("W/{strong}")));
         assert_eq!(put(&door, &Base::Tag(old)).unwrap_err().kind, Kind::Changed);
         put(&door, &Base::Tag(Tag(None))).expect("where the server tells no state there is no condition");
@@ -140,7 +140,7 @@ fn a_file_that_changed_is_not_replaced_whatever_its_etag_is() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_directory_is_made_with_those_above_it() {
+fn directory_is_created_with_its_parents() {
     let (apache, _) = start();
     let door = apache.door("a b/c/d/registry.json");
     assert_eq!(door.list("").unwrap_err().kind, Kind::NotFound);
@@ -154,10 +154,10 @@ fn the_directory_is_made_with_those_above_it() {
     assert!(told(&err).contains("/file/"), "{err}");
 }
 
-/// Two laptops that plant the first forests of a new share.
+/// This happens when two CLI hosts plant the first forests on a new share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn those_who_make_it_at_the_same_moment_all_find_it() {
+fn concurrent_creation_of_the_same_directory_succeeds_for_all() {
     let (apache, _) = start();
     let barrier = Barrier::new(MAKERS);
     std::thread::scope(|scope| {
@@ -175,10 +175,10 @@ fn those_who_make_it_at_the_same_moment_all_find_it() {
     });
 }
 
-/// Where nobody may write, it stays so however often one asks.
+/// A permission error is permanent, so retries must not hide it.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_directory_that_may_not_be_made_is_said() {
+fn denied_directory_creation_is_reported_with_the_path() {
     let (apache, _) = start();
     let closed = apache.root().join("closed");
     fs::create_dir(&closed).unwrap();
@@ -190,7 +190,7 @@ fn a_directory_that_may_not_be_made_is_said() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_wrong_password_is_said_and_not_shown() {
+fn wrong_password_is_reported_without_revealing_it() {
     let (apache, _) = start();
     let place = apache.place("registry.json");
     let login = Login { username: USER.to_owned(), password: format!("{PASSWORD}-2").into() };
@@ -208,7 +208,7 @@ fn a_wrong_password_is_said_and_not_shown() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_server_that_is_not_there_is_told_from_one_that_went_away() {
+fn unreachable_server_is_distinguished_from_a_lost_connection() {
     let (mut apache, door) = start();
     door.list("").unwrap();
     apache.kill();
@@ -235,10 +235,10 @@ fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
     assert!(said.contains("TLS failed") && said.contains("SSL_CERT_FILE"), "{said}");
 }
 
-/// A forest's secrets are a document like the registry, and lie in a directory below it.
+/// A forest's secrets are a document like the registry, stored in a subdirectory.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn secrets_are_updated_as_the_registry_is() {
+fn secrets_document_is_updated_like_the_registry() {
     let (apache, door) = start();
     door.mkdir(secrets::DIR).unwrap();
     let forest = "grove".parse().unwrap();

@@ -1,5 +1,5 @@
-//! Writers at the WebDAV door that are killed, or stopped for longer than their lease lasts, at any instruction,
-//! while others write at both doors.
+//! WebDAV writers are killed at random times, or paused for longer than their lease, while other writers use both
+//! backends.
 
 use std::env;
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
@@ -22,7 +22,7 @@ const URL: &str = "FOREST_TEST_DAV_URL";
 const LIVES: usize = 6;
 const PAUSES: usize = 3;
 
-/// A lease is taken away after a few seconds, so that the test is short.
+/// Returns timeouts under which a lease goes stale after a few seconds, to keep the test short.
 fn limits() -> Limits {
     Limits {
         hold: Duration::from_secs(1),
@@ -34,11 +34,12 @@ fn limits() -> Limits {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn what_was_acknowledged_outlives_kills_and_pauses() {
+fn acknowledged_updates_survive_killed_and_paused_writers() {
     if let Some(url) = env::var_os(URL) {
         write(url.to_str().unwrap());
     }
-    // Where a condition does not count, who is stopped between his last look and his PUT overwrites others.
+    // Without effective conditional requests, a writer that is paused between its last read and its PUT would overwrite
+    // other updates.
     let apache = Apache::start(Setup { digests: true, ..Setup::default() });
     let bench = Dav::new(&apache, &Arc::new(apache.client()));
     let url = apache.url(&bench.path());
@@ -49,7 +50,7 @@ fn what_was_acknowledged_outlives_kills_and_pauses() {
             for _ in 0..LIVES {
                 let mut writer = Writer::start(&url);
                 let mut names = writer.acknowledged(2);
-                // Anywhere in the next update.
+                // Kill the writer at a random point of its next update.
                 random_moment(Duration::from_millis(50));
                 signal(writer.child.id(), Signal::KILL);
                 names.extend(writer.rest());
@@ -62,7 +63,7 @@ fn what_was_acknowledged_outlives_kills_and_pauses() {
             for _ in 0..PAUSES {
                 random_moment(Duration::from_millis(50));
                 signal(writer.child.id(), Signal::STOP);
-                // Others go on, which proves that a lease it held was taken away.
+                // Other writers make progress, which proves that any lease of the paused writer was broken.
                 let door = bench.other();
                 for n in 0..3 {
                     let name = format!("meanwhile-{}-{n}", names.len());
@@ -83,7 +84,7 @@ fn what_was_acknowledged_outlives_kills_and_pauses() {
     assert!(acknowledged.len() >= 2 * LIVES + 5 * PAUSES, "{acknowledged:?}");
 }
 
-/// A process that writes; killed with its test.
+/// A child process that updates the registry. It is killed when dropped.
 struct Writer {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -95,7 +96,7 @@ impl Writer {
             .args([
                 "--ignored",
                 "--exact",
-                "webdav::stopped::what_was_acknowledged_outlives_kills_and_pauses",
+                "webdav::stopped::acknowledged_updates_survive_killed_and_paused_writers",
                 "--nocapture",
             ])
             .env(URL, url)
@@ -107,19 +108,19 @@ impl Writer {
         Self { child, lines }
     }
 
-    /// The next updates that it acknowledges.
+    /// Waits for the next `count` acknowledged updates and returns their names.
     fn acknowledged(&mut self, count: usize) -> Vec<String> {
         let names: Vec<String> = self.names().take(count).collect();
         assert_eq!(names.len(), count, "the writer ended by itself");
         names
     }
 
-    /// Those until its end.
+    /// Returns the remaining acknowledged updates, up to the writer's exit.
     fn rest(&mut self) -> Vec<String> {
         self.names().collect()
     }
 
-    /// A line that was cut short by the death has no end mark.
+    /// Iterates over acknowledged updates. A line that was truncated by the kill lacks the end marker and is skipped.
     fn names(&mut self) -> impl Iterator<Item = String> {
         let ack = |line: String| Some(line.strip_prefix("ack ")?.strip_suffix(" end")?.to_owned());
         self.lines.by_ref().map_while(Result::ok).filter_map(ack)
@@ -128,13 +129,13 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Updates until it is killed.
+/// Updates the registry in a loop until the process is killed.
 fn write(url: &str) -> ! {
     morpheus::install_tls();
     let place = Place::parse(url).unwrap();
@@ -148,7 +149,7 @@ fn write(url: &str) -> ! {
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         mark(&door, &SystemClock, &owner, &limits(), &name).unwrap();
-        // Fails, and so ends this process, once nobody reads it any more.
+        // This fails and ends the process once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }
     unreachable!("the numbers do not end")

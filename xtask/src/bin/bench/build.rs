@@ -1,4 +1,5 @@
-//! The builds that are compared: this one, and the one whose two programs lie in the directory that FOREST_BEFORE names.
+//! The builds to compare: the current one, and the one whose two binaries are in the directory named by
+//! `FOREST_BEFORE`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Two programs.
+/// A build of the `morpheus` and `forest-agent` binaries.
 pub(crate) struct Build {
     pub(crate) name: &'static str,
     dir: PathBuf,
@@ -25,25 +26,25 @@ pub(crate) fn builds() -> Vec<Build> {
 }
 
 impl Build {
-    /// Its forest-agent.
+    /// Returns the path of the build's forest-agent.
     pub(crate) fn agent(&self) -> PathBuf {
         self.dir.join("forest-agent")
     }
 
-    /// A laptop without any forest.
+    /// Creates a CLI environment that has no forests.
     pub(crate) fn laptop(&self) -> anyhow::Result<Laptop> {
         Ok(Laptop { morpheus: self.dir.join("morpheus"), state: tempfile::tempdir()? })
     }
 }
 
-/// Dropped, nothing of it runs any more.
+/// A CLI environment with its own state directory. All of its processes are killed on drop.
 pub(crate) struct Laptop {
     morpheus: PathBuf,
     state: TempDir,
 }
 
 impl Laptop {
-    /// Runs a command to its end, and gives what it printed as JSON.
+    /// Runs a morpheus command to completion and returns its JSON output.
     pub(crate) fn done(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.morpheus);
         command.args(args).args(["--yes", "--json"]).env("XDG_STATE_HOME", self.state.path());
@@ -55,7 +56,7 @@ impl Laptop {
         serde_json::from_str(&told).with_context(|| format!("{args:?} answered no JSON: {told}"))
     }
 
-    /// The addresses of a forest's nodes, in their order.
+    /// Returns the addresses of a forest's nodes, in node order.
     pub(crate) fn addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
         let status = self.done(&["status", forest])?;
         let nodes = status["nodes"].as_array().context("no nodes in the status")?;
@@ -63,7 +64,7 @@ impl Laptop {
         ips.context("a node without an address")
     }
 
-    /// Runs a command of a node's own agent to its end.
+    /// Runs the agent subcommand `word` for `node` to completion.
     pub(crate) fn done_at(&self, forest: &str, node: &str, word: &str) -> anyhow::Result<()> {
         let dir = self.state.path().join("morpheus/local/forests").join(forest).join(node);
         let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
@@ -72,7 +73,7 @@ impl Laptop {
         Ok(())
     }
 
-    /// The pids of its agents.
+    /// Returns the pids of this environment's agents.
     pub(crate) fn agents(&self) -> Vec<u32> {
         let all = process::of_directory(self.state.path()).into_iter();
         all.filter(|(_, line)| line.contains("forest-agent")).map(|(pid, _)| pid).collect()

@@ -1,4 +1,4 @@
-//! /health beside a flood of connections that want nothing, and while nobody else asks.
+//! Measures `/health` latency with and without a flood of stalled connections.
 
 use std::time::{Duration, Instant};
 

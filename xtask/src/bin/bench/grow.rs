@@ -1,7 +1,7 @@
-//! `morpheus grow` over many nodes, some dead and some slow, beside a client that asks one after the other.
+//! Compares `morpheus grow` with a sequential client on many nodes, some of them unreachable and some slow.
 //!
-//! Nodes are simulated: /health and /varz at an address of their own each. A dead one takes connections and never
-//! answers, which costs whoever asks the whole of its deadline; a slow one takes most of that.
+//! Each simulated node serves `/health` and `/varz` on its own address. An unreachable node accepts connections but
+//! never responds, which costs the caller its full timeout. A slow node takes most of the timeout.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::Command;
@@ -18,11 +18,11 @@ use tokio::net::{TcpListener, TcpStream};
 const NODES: u8 = 200;
 const DEAD: u8 = 20;
 const SLOW: u8 = 10;
-/// What a slow node takes, below the deadline of one answer.
+/// The response time of a slow node, which is below the request timeout.
 const TAKES: Duration = Duration::from_millis(1500);
-/// The deadline of one answer, to compare with.
+/// The request timeout, printed for comparison.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Asking one after the other takes about a minute.
+/// The number of measurement pairs. It is small because a sequential pass takes about a minute.
 const PAIRS: usize = 3;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -79,13 +79,13 @@ async fn serve(listener: TcpListener, n: u8, port: u16) {
     let mut dead = Vec::new();
     while let Ok((stream, _)) = listener.accept().await {
         match n {
-            // Kept open, and never answered.
+            // Keep the connection open and never respond.
             _ if n <= DEAD => dead.push(stream),
             _ => {
                 let wait = if n <= DEAD + SLOW { TAKES } else { Duration::ZERO };
                 tokio::spawn(async move {
                     tokio::time::sleep(wait).await;
-                    // Whoever went away wants no answer.
+                    // A write error only means that the client disconnected.
                     let _ = answer(stream, n, port).await;
                 });
             }
@@ -105,7 +105,7 @@ async fn answer(mut stream: TcpStream, n: u8, port: u16) -> std::io::Result<()> 
     stream.write_all(format!("{head}{body}").as_bytes()).await
 }
 
-/// How many agents answered.
+/// Probes the nodes sequentially and returns the number of agents that responded.
 async fn one_by_one(network: u8) -> anyhow::Result<usize> {
     morpheus::install_tls();
     let http = Http::new()?;

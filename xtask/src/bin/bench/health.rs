@@ -1,5 +1,5 @@
-//! The agent's /health beside nats-server's own /healthz, asked over eight connections that stay open; and while the registry's
-//! file system hangs.
+//! Compares the latency of the agent's `/health` with nats-server's `/healthz` over eight keep-alive connections. Also
+//! measures `/health` while the registry's file system hangs.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use forest_tests::node::node;
 use crate::row;
 
 const CONNECTIONS: usize = 8;
-/// Of each connection in each round.
+/// Requests per connection and round.
 const REQUESTS: usize = 1000;
 const ROUNDS: usize = 5;
 
@@ -53,7 +53,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// One more round, over connections of its own.
+    /// Runs one more round, over new connections.
     fn add(&mut self, (address, path): (SocketAddr, &str)) -> anyhow::Result<()> {
         let begun = Instant::now();
         let asked = std::thread::scope(|scope| {
@@ -90,7 +90,7 @@ fn ask(address: SocketAddr, path: &str) -> anyhow::Result<Vec<Duration>> {
 fn answer(from: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
     let (mut line, mut length) = (String::new(), None);
     from.read_line(&mut line)?;
-    // A nats-server that is kept this busy answers 500 now and then.
+    // Under this load, nats-server occasionally responds with 500.
     ensure!(line.contains(" 200 ") || line.contains(" 500 "), "it answers {line:?}");
     while line != "\r\n" {
         line.clear();

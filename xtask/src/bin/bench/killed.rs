@@ -1,5 +1,7 @@
-//! One of three servers is killed with -9 after it has served for a minute: until a stream with three copies takes a message
-//! through it again, and until it is well. Beside bare servers, each of which a shell starts again in a loop.
+//! Measures recovery after one of three servers, which has run for a minute, is killed with SIGKILL.
+//!
+//! It reports the time until a stream with three replicas accepts a message through that server again, and the time
+//! until the server is healthy. The baseline is bare servers that a shell loop restarts.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,12 +20,12 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::{plant, row};
 
-/// Each has a forest of its own: all of them serve their minute together.
+/// The number of rounds. Each has its own forest, so that all of them can warm up during the same minute.
 const ROUNDS: u8 = 5;
 const SERVED: Duration = Duration::from_secs(65);
 const STREAM: &str = "orders";
 
-/// A server, with whoever starts it again.
+/// A nats-server with a supervisor that restarts it.
 trait Server {
     fn ip(&self) -> IpAddr;
     fn pid(&self) -> Option<u32>;
@@ -105,7 +107,7 @@ fn has_another_leader(node: &Node, than: &str) -> bool {
     node.health()["leader"].as_str().is_some_and(|leader| leader != than)
 }
 
-/// Three nodes, looked at as seldom as on a real machine.
+/// Starts three nodes with the production poll interval.
 fn supervised(registry: &Path) -> Vec<Node> {
     let one =
         |n| node(&format!("grove-node-{n}"), &nats::server()).registry(registry).poll_interval("5s").start();
@@ -132,7 +134,8 @@ fn with_stream<S: Server>(servers: Vec<S>) -> Vec<S> {
     servers
 }
 
-/// Kills the stream's leader, or one that leads neither it nor the group.
+/// Kills the stream's leader if `leads` is set, and otherwise a server that leads neither the stream nor the meta
+/// group. Returns the times until it accepts a message and until it is healthy.
 fn kill<S: Server>(servers: &[S], leads: bool) -> anyhow::Result<(Duration, Duration)> {
     let client = Client::connect(&[clients(&servers[0])]);
     let stream = client.run(|jetstream| async move { existing(&jetstream, STREAM).await });

@@ -1,4 +1,5 @@
-//! What happens to a forest of three in its life, and how long a stream takes nothing in meanwhile.
+//! Measures lifecycle operations on a three-node forest (upgrade, restart, shrink), and how long streams reject writes
+//! during each.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,9 +16,9 @@ use crate::build::{Laptop, builds};
 use crate::row;
 
 const ROUNDS: usize = 3;
-/// So many clients that do nothing are at the server which is restarted.
+/// The number of idle clients connected to the server that is restarted.
 const IDLE_CLIENTS: usize = 25;
-/// Each is its own subject, and has so many copies.
+/// The streams, as (name, replicas). The name is also the stream's subject.
 const STREAMS: [(&str, usize); 2] = [("one", 1), ("three", 3)];
 
 type Times = Vec<(String, Duration)>;
@@ -52,7 +53,7 @@ fn live(laptop: &Laptop) -> anyhow::Result<Times> {
     }
     let mut times = under_load("upgrade", &at, || laptop.done(&["upgrade", "bench", "--engine", &new]))?;
 
-    // The node with the only copy of a stream is restarted, and is the first to leave.
+    // Worst case: the node with a stream's only replica is the one that restarts and that leaves first.
     let lone = client.run(|jetstream| async move { existing(&jetstream, "one").await });
     let holder = lone.cached_info().cluster.as_ref().and_then(|group| group.leader.clone());
     let node = |index: usize| format!("bench-node-{}", index % 3 + 1);
@@ -72,8 +73,8 @@ fn live(laptop: &Laptop) -> anyhow::Result<Times> {
     Ok(times)
 }
 
-/// How long `change` takes while both streams are written to, and the longest time for which each takes nothing. No message
-/// that was acknowledged may be missing afterwards.
+/// Runs `change` while publishing to both streams. Returns its duration and each stream's longest gap between
+/// acknowledgements. Fails if an acknowledged message is lost.
 fn under_load<T>(
     what: &str,
     at: &[SocketAddr],
@@ -81,7 +82,7 @@ fn under_load<T>(
 ) -> anyhow::Result<Times> {
     let client = Client::connect(at);
     for (name, _) in STREAMS {
-        // Each publisher counts from one.
+        // Purge the stream, because each publisher numbers its messages from 1.
         client.run(|jetstream| async move { existing(&jetstream, name).await.purge().await })?;
     }
     let publishers = STREAMS.map(|(name, _)| Publisher::start(at.to_vec(), name));

@@ -1,4 +1,4 @@
-//! `make bench`: figures, each beside the thing to beat, measured in the same run and in turn.
+//! The benchmarks of `make bench`. Each is measured alternately with its baseline in the same run.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark is there to print")]
 
 mod build;
@@ -27,7 +27,7 @@ use forest_tests::node::node;
 use forest_tests::wait::until;
 use forest_tests::{http, nats};
 
-/// Pairs of each comparison.
+/// The number of measurement pairs in each comparison.
 const PAIRS: usize = 9;
 const THREADS: usize = 16;
 const UPDATES: usize = 20;
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
 
 type Bench = fn() -> anyhow::Result<()>;
 
-/// Those that are named, or all.
+/// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
     let all: [(&str, Bench); 14] = [
         ("start", start_to_healthy),
@@ -72,7 +72,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
     chosen.try_for_each(|(_, bench)| bench())
 }
 
-/// From exec to a healthy node, beside from exec to a bare nats-server's /healthz.
+/// Compares the time from exec to a ready node with the time until a bare nats-server passes `/healthz`.
 fn start_to_healthy() -> anyhow::Result<()> {
     println!("== start to healthy ({PAIRS} pairs, in turn)");
     let server = nats::server();
@@ -104,7 +104,7 @@ fn start_to_healthy() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An update of the registry by the whole algorithm, beside one under a bare flock with temp file and rename.
+/// Compares the full registry update algorithm with a plain flock, temporary file and rename.
 fn updates() -> anyhow::Result<()> {
     println!("== registry updates, {THREADS} threads x {UPDATES}, whole run ({PAIRS} pairs, in turn)");
     let (mut ours, mut bare) = (Vec::new(), Vec::new());
@@ -119,7 +119,7 @@ fn updates() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs all updates; every one must be there afterwards.
+/// Runs all updates concurrently and returns the total time. Fails if an update is lost.
 fn contend(dir: &Path, one: fn(&Path, &str)) -> anyhow::Result<Duration> {
     fs::write(dir.join("registry.json"), "{}")?;
     let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! `morpheus plant local` to healthy, beside the same number of bare nats-servers started from a script to a meta
-//! leader: what supervision, registry, credentials and witness cost.
+//! Compares the time until `morpheus plant local` is healthy with the time until the same number of bare nats-servers
+//! elect a meta leader. The difference is the cost of supervision, registry, credentials and witness.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::row;
 
 const ROUNDS: usize = 9;
 const FOUNDINGS: usize = 50;
-/// No sooner does a server call for another vote.
+/// The minimum time before a server starts another election.
 const NEXT_VOTE: Duration = Duration::from_secs(4);
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -37,7 +37,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How often the first vote is lost shows in the slowest of many.
+/// Bootstraps many single-node forests. The slow runs show how often the first election fails.
 pub(crate) fn founding() -> anyhow::Result<()> {
     println!("== a lone founder and its witness ({FOUNDINGS} plantings)");
     let build = &builds()[0];
@@ -59,7 +59,7 @@ fn planted(build: &Build, nodes: u8, server: &Path) -> anyhow::Result<Duration> 
     Ok(took)
 }
 
-/// The servers of one round; dropped, they are ended.
+/// The servers of one round, which are killed on drop.
 pub(crate) struct Servers(pub(crate) Vec<Child>);
 
 impl Drop for Servers {
@@ -94,7 +94,7 @@ fn scripted(nodes: u8) -> anyhow::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// That of the bare server `n` of so many.
+/// Returns the configuration of bare server `n` out of `nodes`.
 pub(crate) fn config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
     let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
     let (ip, routes) = (address(n), routes.join(", "));

@@ -1,5 +1,5 @@
-//! Nodes that enter themselves in a registry on this machine's disk, each by a process of its own, beside the script that people
-//! write for it: flock, jq, mv.
+//! Compares `forest-agent register` with a typical hand-written script (flock, jq, mv). Each node registers from its
+//! own process, in a registry on the local disk.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,9 +14,10 @@ use crate::row;
 
 const ROUNDS: usize = 10;
 const NODES: usize = 64;
-/// So many processes at a time.
+/// The number of concurrent processes.
 const AT_ONCE: usize = 16;
-/// The registration of `xtask/vm/classic.yaml`, for any node. Its arguments: the registry, the node, its address.
+/// The registration script of `xtask/vm/classic.yaml`, generalized to any node. Its arguments are the registry path,
+/// the node id and the node's address.
 const CLASSIC: &str = r#"set -e
 exec 9>"$1.lock"
 flock 9
@@ -88,7 +89,7 @@ impl Bench {
     }
 }
 
-/// All nodes once; every one of them must be there afterwards.
+/// Registers every node once and returns the total time. Fails if an entry is missing afterwards.
 fn round(command: impl Fn(&Bench, usize) -> anyhow::Result<Command>) -> anyhow::Result<Duration> {
     let bench = Bench(tempfile::tempdir()?);
     std::fs::write(bench.registry(), "{\"version\":1,\"forests\":{},\"nodes\":{}}\n")?;

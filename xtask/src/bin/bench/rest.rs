@@ -1,5 +1,7 @@
-//! What an agent takes that has nothing to do: in a forest of three without clients. In the same minute, two daemons that small
-//! machines often have, at like work: monit, which looks at one of the servers, and Prometheus' node exporter, which is asked.
+//! Measures the resource usage of an idle agent, in a three-node forest without clients.
+//!
+//! Two daemons that are common on small machines are measured in the same minute, with similar work: monit checks one
+//! of the servers, and the Prometheus node exporter is scraped.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -14,10 +16,10 @@ use forest_tests::{http, nats, process};
 use crate::build::builds;
 use crate::plant::Servers;
 
-/// Until what a start brings is over, and how long it is looked at then.
+/// Warm-up time for startup activity to finish. The next constant is the length of the measurement.
 const SETTLED: Duration = Duration::from_secs(60);
 const LOOKED_AT: Duration = Duration::from_secs(60);
-/// Every so many seconds the exporter is asked.
+/// The exporter's scrape interval, in seconds.
 const SCRAPED: u64 = 15;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -51,7 +53,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     })
 }
 
-/// It asks the server at `ip` how it is, as often as an agent does.
+/// Starts monit, which checks the server at `ip` as often as an agent does.
 fn monit(dir: &Path, ip: IpAddr) -> anyhow::Result<Child> {
     let files =
         ["pidfile", "idfile", "statefile"].map(|file| format!("set {file} {}/{file}\n", dir.display()));
@@ -109,7 +111,7 @@ fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// The processor time that it took so far.
+/// Returns the process's CPU time so far, in clock ticks.
 fn ticks(pid: u32) -> anyhow::Result<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit(") ").next().unwrap_or_default().split_whitespace();

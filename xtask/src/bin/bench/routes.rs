@@ -1,5 +1,5 @@
-//! Messages from one server to another, in clear and encrypted as those of a forest are: how many a second, and what they cost
-//! in memory.
+//! Measures message throughput and memory usage over a route between two servers, both unencrypted and with a forest's
+//! TLS.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Dropped, it is ended.
+/// A server process, which is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -49,7 +49,7 @@ impl Drop for Server {
     }
 }
 
-/// How long it took, and the sending server's memory then.
+/// Sends all messages over a route. Returns the duration and the sending server's memory in bytes.
 fn sent(server: &Path, authority: Option<&Authority>) -> anyhow::Result<(Duration, u64)> {
     let dir = tempfile::tempdir()?;
     let mut servers = Vec::new();
@@ -95,7 +95,7 @@ async fn through() -> anyhow::Result<Duration> {
     let (sender, receiver) = (client(PLACES[0]).await?, client(PLACES[1]).await?);
     let mut messages = receiver.subscribe("bench").await?;
     receiver.flush().await?;
-    // The other server has heard of the subscription once a first message comes through.
+    // The first delivered message shows that the subscription has propagated to the sending server.
     let first = async {
         loop {
             sender.publish("bench", "".into()).await?;

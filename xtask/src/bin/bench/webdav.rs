@@ -1,5 +1,5 @@
-//! The registry at both doors of one directory, and the naive WebDAV client that trusts If-Match alone: how many of
-//! its increments are kept.
+//! Measures registry updates through the WebDAV and file system backends on one directory, and counts lost updates. The
+//! baseline is a naive WebDAV client that relies only on `If-Match`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::row;
 const WRITERS: usize = 8;
 const UPDATES: usize = 40;
 const ALL: usize = WRITERS * UPDATES;
-/// Nodes that come at one moment.
+/// The number of nodes that register concurrently.
 const CROWDED: usize = 100;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -40,7 +40,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Nodes that enter themselves at one moment, one commit each and in common ones.
+/// Measures concurrent registration, with one commit per node and with group commit.
 pub(crate) fn crowd() -> anyhow::Result<()> {
     println!("== {CROWDED} nodes enter themselves in the registry at one moment, over WebDAV (Apache)");
     for (what, together) in [("one commit each", false), ("in common commits, as agents do", true)] {
@@ -56,7 +56,8 @@ pub(crate) fn crowd() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The whole algorithm; how many of how many updates were kept.
+/// Runs the full update algorithm. Returns the number of updates that were preserved, the number attempted, and the
+/// duration.
 fn leased(files: bool) -> anyhow::Result<(usize, usize, Duration)> {
     let apache = Apache::start(Setup::default());
     let client = Arc::new(apache.client());
@@ -92,7 +93,7 @@ fn write(door: &dyn Door, name: &str) {
     }
 }
 
-/// Each writer increments one number; what it is in the end.
+/// Lets all writers increment one counter. Returns its final value and the duration.
 fn naive() -> anyhow::Result<(usize, Duration)> {
     let apache = Apache::start(Setup::default());
     let client = apache.client();
@@ -109,7 +110,7 @@ fn naive() -> anyhow::Result<(usize, Duration)> {
     Ok((std::fs::read_to_string(apache.root().join("count.json"))?.parse()?, took))
 }
 
-/// As clients do it that trust the server: If-Match, and again on 412. A weak ETag never matches, so it is waited out.
+/// Increments the counter with `If-Match` and retries on 412. A weak ETag never matches, so it waits for a strong one.
 fn increment(client: &Client, url: &Url) -> anyhow::Result<()> {
     loop {
         let found = send(client, "GET", url, Vec::new(), Vec::new())?;

@@ -1,6 +1,8 @@
-//! Beside the user-data that people write by hand: how long either takes from power-on, and what either leaves for
-//! others to read. In the same image, in turns, with the same programs; the packages of the classic one lie in the
-//! image, so that no download counts.
+//! Compares the agent's user data with typical hand-written user data: the time from power-on to a serving node, and
+//! whether other users can read the password.
+//!
+//! Both run alternately on the same image with the same binaries. The baseline's packages are in the image, so that
+//! downloads do not count.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -15,12 +17,12 @@ use forest_tests::http;
 use crate::stage::{FOREST, Stage, number, saw};
 
 const CLASSIC: &str = include_str!("../../../vm/classic.yaml");
-/// A password that fstab takes as it is; the lab's own has a blank, a comma's cousins and quotes.
+/// A password that needs no escaping in fstab. The lab's default password contains spaces, punctuation and quotes.
 const PASSWORD: &str = "plain-7f3a-battery";
-/// How many pairs there are if `FOREST_VM_ROUNDS` does not say.
+/// The default number of measurement pairs. `FOREST_VM_ROUNDS` overrides it.
 const PAIRS: u64 = 1;
-/// Writes down every command line that holds the password, from the first moment on. It slows the machine down, so
-/// that no figure comes from a machine that has it.
+/// A cloud-config that records every command line containing the password, from early boot on. It slows the VM down, so
+/// it is not used in timed runs.
 const WATCHER: &str = r"#cloud-config
 bootcmd:
 - - sh
@@ -33,11 +35,11 @@ bootcmd:
 
 #[derive(Debug, Clone, Copy)]
 struct Times {
-    /// NATS and JetStream answer, and the entry is in the registry.
+    /// Time from power-on until NATS and JetStream respond and the node is in the registry.
     serves: Duration,
-    /// The same, counted from the first packet that the machine answered.
+    /// Time until that same point, counted from the VM's first response on the network.
     since_network: Duration,
-    /// cloud-init has finished.
+    /// Time from power-on until cloud-init has finished.
     planted: Duration,
 }
 
@@ -78,7 +80,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     Ok(())
 }
 
-/// Guest 1 on an empty StorageBox, switched on.
+/// Resets the Storage Box and powers on VM 1, with the agent's or the baseline's user data.
 fn planted(stage: &mut Stage, agent: bool, vendor: &str) -> anyhow::Result<Guest> {
     stage.fresh()?;
     stage.lab.storage.password(PASSWORD)?;
@@ -112,7 +114,7 @@ fn times(stage: &Stage, guest: &mut Guest) -> anyhow::Result<Times> {
     Ok(Times { serves, since_network: serves - network, planted: begun.elapsed() })
 }
 
-/// Standalone, or with a leader.
+/// Returns whether JetStream is enabled and is either standalone or has a meta leader.
 fn jetstream_is_usable(jsz: &str) -> bool {
     let Ok(jsz) = serde_json::from_str::<serde_json::Value>(jsz) else { return false };
     let group = &jsz["meta_cluster"];
@@ -120,7 +122,7 @@ fn jetstream_is_usable(jsz: &str) -> bool {
         && (group.is_null() || group["leader"].as_str().is_some_and(|name| !name.is_empty()))
 }
 
-/// What others than root can read of the password afterwards, and what they could while it went on.
+/// Reports where non-root users can read the password: in files after the boot, and in command lines during it.
 fn readable(guest: &Guest, agent: bool) -> anyhow::Result<()> {
     let name = if agent { "forest-agent" } else { "classic" };
     ensure!(guest.sh("cat /etc/morpheus/node-info.json")?.contains(FOREST), "no node-info.json");

@@ -1,5 +1,8 @@
-//! `make vm`: what only whole machines show. Each scenario says what it saw; one that fails leaves consoles and
-//! journals behind, and is played once more: passed then, it is called flaky. Runs inside tools/vm.sh alone.
+//! The scenarios of `make vm`, which test behaviour that needs full virtual machines. They run only inside
+//! `tools/vm.sh`.
+//!
+//! Each scenario prints its observations. A failed scenario saves the consoles and journals and is retried once. If the
+//! retry passes, it is reported as flaky.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its results are for a person to read")]
 
 mod classic;
@@ -24,10 +27,10 @@ use crate::machines::Guest;
 use anyhow::{Context, ensure};
 use stage::Stage;
 
-/// A scenario: its name, in which lane `make vm` plays it unasked, and what it does.
+/// A scenario, as (name, the lane in which `make vm` runs it by default, function).
 type Scenario = (&'static str, Option<u8>, fn(&mut Stage, &mut Vec<Guest>) -> anyhow::Result<()>);
 
-/// Two lanes of about the same length, for two cores.
+/// All scenarios. The default ones form two lanes of similar duration, for two cores.
 const SCENARIOS: &[Scenario] = &[
     ("power-on", Some(1), power_on::play),
     ("unit", Some(1), unit::play),
@@ -74,7 +77,7 @@ fn play(args: &[String]) -> anyhow::Result<bool> {
             }
         }
     }
-    // Once more at the end: of a long output, people see that first.
+    // Repeat the failures at the end, which is the part of a long output that is read first.
     println!("\n{}{passed} passed, {} failed", lines(&failures), failures.len());
     Ok(failures.is_empty())
 }
@@ -83,7 +86,8 @@ fn lines(failures: &[String]) -> String {
     failures.iter().map(|failure| format!("{failure}\n")).collect()
 }
 
-/// Plays a scenario; what was not as it should be. The outer `Err`: the stage itself cannot be had.
+/// Runs a scenario once. The inner error is the scenario's failure. The outer error means that its logs could not be
+/// saved.
 fn attempt(stage: &mut Stage, (name, _, scenario): &Scenario) -> anyhow::Result<Result<(), String>> {
     println!("\n==> {name}");
     let begun = Instant::now();
@@ -97,11 +101,11 @@ fn attempt(stage: &mut Stage, (name, _, scenario): &Scenario) -> anyhow::Result<
     println!("==> {name}: FAILED ({seconds} s): {err:#}");
     let kept = stage.lab.keep(name, &guests.iter().collect::<Vec<_>>())?;
     println!("    consoles and journals: {}", kept.display());
-    // Where nobody can look into those files, their last lines have to do.
+    // Also print the last lines, because the saved files are not always accessible.
     for guest in &guests {
         println!("    {} at last: {}", guest.name(), guest.last_words());
     }
-    // A /health of a whole node may be in it.
+    // Truncate the error, because it may contain a complete health report.
     Ok(Err(format!("{err:#}").chars().take(700).collect()))
 }
 

@@ -1,5 +1,5 @@
-//! A machine whose engine is NimsForest, played by the stand-in, is rebooted again and again while messages come in: it
-//! works again each time, and nothing that was acknowledged is lost. `FOREST_VM_ROUNDS` says how often.
+//! Repeatedly publishes messages to a VM that runs the fake NimsForest and then reboots it. The node must recover each
+//! time and lose no acknowledged message. `FOREST_VM_ROUNDS` sets the number of reboots.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,12 +16,13 @@ use forest_tests::wait::until_value;
 use crate::stage::{Stage, number, saw};
 
 const ROUNDS: u64 = 2;
-/// Messages before each reboot.
+/// The number of messages published before each reboot.
 const MESSAGES: u64 = 100;
 const STAND_IN: &str = "stand-in-nimsforest";
 const SERVER: &str = "nats-between";
 const RECORD: &str = "/var/lib/nimsforest/home/record.jsonl";
-/// The engine that is downloaded. Its programs are copied beside it once there is a share to copy them from.
+/// The wrapper script that the agent downloads as its engine. It waits for its binaries, which are copied in once the
+/// share is mounted.
 const ENGINE: &str = "#!/bin/sh
 until [ -e /opt/stand-in/ready ]; do sleep 0.1; done
 export STAND_IN_NATS_SERVER=/opt/stand-in/nats-between STAND_IN_TIMEOUT=100000
@@ -86,7 +87,7 @@ fn publish(guest: &Guest, sent: &mut Vec<u64>) -> anyhow::Result<()> {
     })
 }
 
-/// Each message has reached the application, or is still to be read.
+/// Checks that every message has reached the application or is still in the stream.
 fn nothing_is_lost(stage: &Stage, guest: &Guest, sent: &[u64]) -> anyhow::Result<()> {
     let (_tunnel, client) = client(guest)?;
     let path = stage.dir.join("record.jsonl");

@@ -1,5 +1,5 @@
-//! What can happen to a StorageBox while a node is well: /health answers at once all the while and names the cause,
-//! the engine goes on, and everything heals without a restart.
+//! Storage Box outages on a healthy node. During each, `/health` must respond promptly and name the cause, and the
+//! engine must keep running. Afterwards the node must recover without a restart.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,15 +17,16 @@ use serde_json::Value;
 
 use crate::stage::{FOREST, Stage, saw};
 
-/// How long an outage lasts at least.
+/// The minimum duration of an outage.
 const OUTAGE: Duration = Duration::from_secs(60);
-/// An answer that waited for the share would take longer than this; one from memory takes milliseconds.
+/// Maximum `/health` latency. A response that waited for the share would exceed it, while one from memory takes
+/// milliseconds.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 struct Outage {
     name: &'static str,
     begin: fn(&mut Stage, &Guest) -> anyhow::Result<()>,
-    /// The check that names it, and the reasons that do.
+    /// The health check that must report the outage, with one of the reason codes below.
     check: &'static str,
     reasons: &'static [&'static str],
     end: fn(&mut Stage, &Guest) -> anyhow::Result<()>,
@@ -124,7 +125,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     Ok(())
 }
 
-/// Their pids.
+/// Returns the pids of the agent, the engine and the witness.
 fn processes(guest: &Guest) -> anyhow::Result<String> {
     let line = "echo $(systemctl show forest-agent -p MainPID --value) $(pgrep -x nats-server | sort -n)";
     guest.sh(line)
@@ -164,14 +165,14 @@ fn suffer(stage: &mut Stage, guest: &mut Guest, outage: &Outage) -> anyhow::Resu
     Ok(())
 }
 
-/// The registry as if nobody had registered, so that there is something to write.
+/// Removes all node entries from the registry, so that the agent has to write to the share.
 fn forget_entries(stage: &Stage) -> anyhow::Result<()> {
     let mut registry = stage.registry()?;
     registry["nodes"][FOREST] = Value::Array(Vec::new());
     stage.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
-/// Asks for /health again and again.
+/// A background poller of `/health`.
 struct Watch {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<anyhow::Result<Answers>>,
@@ -181,7 +182,7 @@ struct Watch {
 struct Answers {
     answers: u32,
     slowest: Duration,
-    /// How often each reason was given.
+    /// The number of times that each reason code was reported.
     reasons: BTreeMap<String, u32>,
 }
 

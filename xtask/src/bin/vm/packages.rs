@@ -1,5 +1,5 @@
-//! The Debian package on a machine that systemd runs: it takes over from an agent that cloud-init brought, a newer one from
-//! it, and it is removed. The engine goes on as long as there is an agent, and what the node stored longer.
+//! Tests the Debian package under systemd: it replaces an agent that cloud-init installed, is upgraded, and is removed.
+//! The engine must keep running during upgrades, and the node's data must survive removal.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use crate::stage::{Stage, saw};
 use crate::unit::{property, servers};
 
-/// What the node stored, and what it is.
+/// The paths of the node's data, state and configuration.
 const KEPT: &str = "/var/lib/nimsforest/jetstream /var/lib/forest-agent /etc/morpheus/agent.yaml";
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
@@ -22,7 +22,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     guest.healthy()?;
     guest.booted()?;
     let before = servers(guest)?;
-    // The share goes with the agent.
+    // Copy the packages now, because removing the agent unmounts the share.
     guest.sh("cp /mnt/forest/bin/*.deb /root/")?;
 
     installed(guest, &older, &before)?;
@@ -46,13 +46,13 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     Ok(())
 }
 
-/// A package of this very agent, on the share; the path to which the guest copies it.
+/// Packages the current agent and puts the package on the share. Returns the path to which the VM copies it.
 fn package(stage: &Stage, version: &str, is_newer: bool) -> anyhow::Result<String> {
     let built = stage.dir.join(version);
     fs::create_dir_all(&built)?;
     let mut agent = fs::read(stage.agent())?;
     if is_newer {
-        // It runs as before, and is another file.
+        // Change the file's contents without changing its behaviour.
         agent.push(b'\n');
     }
     let program = built.join("forest-agent");
@@ -75,12 +75,12 @@ fn made(built: &Path, version: &str) -> anyhow::Result<PathBuf> {
     Ok(PathBuf::from(String::from_utf8_lossy(&output.stdout).trim()))
 }
 
-/// The agent of the package is at work, and the servers noticed nothing.
+/// Installs `package`, then checks that its agent runs and that the servers were not restarted.
 fn installed(guest: &mut Guest, package: &str, servers_before: &str) -> anyhow::Result<()> {
     guest.sh(&format!("dpkg -i {package}"))?;
     guest.wait("the agent of the package runs", |guest| {
         let pid = property(guest, "MainPID")?;
-        // One whose file was replaced is told as deleted.
+        // The link of a process whose binary was replaced ends in "(deleted)", so it does not match.
         let runs = guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
         Ok((runs && property(guest, "SubState")? == "running").then_some(()))
     })?;

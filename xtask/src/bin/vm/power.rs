@@ -1,5 +1,5 @@
-//! A reboot, and the power cut at random moments of registering: the node comes back healthy, as the same node, with
-//! one entry and the data that its engine had.
+//! Cuts the power at random moments during registration, and then reboots. The node must come back healthy with the
+//! same identity, one registry entry and its engine's data.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -14,12 +14,13 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::stage::{FOREST, Stage, number, saw};
 
-/// How many power cuts there are if `FOREST_VM_ROUNDS` does not say; one of each kind.
+/// The default number of power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
-/// How long registering may take: the first time the forest is founded too, and the engine begins.
+/// The maximum duration of a first registration, which also bootstraps the forest and starts the engine. Later ones are
+/// shorter.
 const FIRST: Duration = Duration::from_millis(1500);
 const AGAIN: Duration = Duration::from_millis(100);
-/// Messages that a round adds.
+/// The number of messages published in each round.
 const MESSAGES: u64 = 50;
 const STREAM: &str = "kept";
 
@@ -61,14 +62,14 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     node.is_the_same(stage, guest)
 }
 
-/// As if the node had never registered.
+/// Removes the node's registry entry, so that it registers again.
 fn forget(stage: &Stage) -> anyhow::Result<()> {
     let mut registry = stage.registry()?;
     registry["nodes"][FOREST] = serde_json::json!([]);
     stage.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
-/// Waits until a lease is being taken.
+/// Waits until the node starts to acquire the registry lease.
 fn registering(stage: &Stage, guest: &mut Guest) -> anyhow::Result<()> {
     let dir = stage.lab.storage.forest();
     let begun = Instant::now();
@@ -82,7 +83,7 @@ fn registering(stage: &Stage, guest: &mut Guest) -> anyhow::Result<()> {
     }
 }
 
-/// What lies on the share when the power is gone.
+/// Describes the state of the share after the power cut.
 fn left(stage: &Stage) -> String {
     let there = |name: &str| stage.lab.storage.forest().join(name).exists();
     let entries = stage.entries().map_or_else(|err| format!("{err:#}"), |found| found.len().to_string());
@@ -91,7 +92,7 @@ fn left(stage: &Stage) -> String {
     format!("left: {entries} entries, {lease}, {founded}")
 }
 
-/// What must stay.
+/// The node state that must survive a power cut.
 #[derive(Default)]
 struct Node {
     instance: Option<String>,
@@ -145,7 +146,7 @@ impl Node {
         })
     }
 
-    /// Messages are stored, and reach the disk.
+    /// Publishes messages and flushes them to disk.
     fn works(&mut self, guest: &Guest) -> anyhow::Result<()> {
         with_jetstream(guest, |jetstream| async move {
             let config =
@@ -157,7 +158,8 @@ impl Node {
             Ok(())
         })?;
         self.messages += MESSAGES;
-        // The engine syncs every two minutes by default: when it is to be on the disk is its affair.
+        // Sync explicitly, because the engine syncs only every two minutes by default and its durability is not under
+        // test.
         guest.sh("sync").map(drop)
     }
 }

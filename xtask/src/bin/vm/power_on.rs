@@ -1,4 +1,4 @@
-//! From power-on to a healthy node, and what the machine holds then.
+//! Boots a VM to a healthy node and checks the resulting system state.
 
 use std::time::Instant;
 
@@ -98,7 +98,7 @@ fn node(stage: &Stage, guest: &Guest) -> anyhow::Result<()> {
 }
 
 fn nothing_installed(guest: &Guest) -> anyhow::Result<()> {
-    // machine-id is written by the first boot.
+    // `/etc/machine-id` is written during the first boot, so newer files were changed after it.
     let traces = guest.sh(
         "find /var/log/apt /var/log/dpkg.log /var/cache/apt /var/lib/dpkg -newer /etc/machine-id -type f \
          2>&1 | grep -v 'No such file' || true",
@@ -108,7 +108,7 @@ fn nothing_installed(guest: &Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every file and every argument list of the machine.
+/// Checks that the password is only in root-only files, and not in any log, command line or process environment.
 fn no_password(guest: &Guest) -> anyhow::Result<()> {
     let files = guest.sh_with(
         "cat >/run/needle; chmod 600 /run/needle; \

@@ -1,5 +1,5 @@
-//! What can be wrong before a node ever was well: each is named in words on the console, and, where the agent got
-//! that far, in /health and by `check`; put right, the node becomes healthy by itself.
+//! Errors that prevent a node's first start. Each must be explained on the console and, if the agent is running, in
+//! `/health` and by `check`. Once the cause is fixed, a running agent must become healthy without a restart.
 
 use crate::machines::Guest;
 use crate::machines::storage_box::PASSWORD;
@@ -10,34 +10,34 @@ use serde_json::Value;
 
 use crate::stage::{Stage, saw};
 
-/// Something wrong, and how it shows.
+/// A startup error and its expected symptoms.
 struct Refusal {
     name: &'static str,
-    /// What the node is told wrongly.
+    /// Introduces the error into the user data.
     plan: fn(&mut UserData),
-    /// Is the firewall the agent's, as it is by default?
+    /// Whether the agent manages the firewall, as it does by default.
     firewall: bool,
-    /// What is wrong with the machine: a cloud-config beside the user-data.
+    /// Vendor data that introduces the error into the machine.
     image: &'static str,
-    /// What is wrong with the StorageBox, while this node is planted.
+    /// Introduces the error into the Storage Box before the node boots.
     fault: fn(&Stage, &Guest) -> anyhow::Result<()>,
-    /// Words that are on the console afterwards.
+    /// Text that must appear on the console.
     said: &'static [&'static str],
-    /// What the agent says, if it got that far.
+    /// The agent's expected report, or `None` if the error prevents the agent from being installed.
     agent: Option<Agent>,
 }
 
-/// What an agent says of it.
+/// The agent's expected report of an error, and the fix.
 struct Agent {
-    /// The check of /health that names it.
+    /// The `/health` check that reports the error.
     check: &'static str,
-    /// Its reason there, and in `forest-agent check`.
+    /// The reason code in that check and in `forest-agent check`.
     reason: &'static str,
-    /// Puts it right.
+    /// Fixes the error.
     mend: fn(&Stage, &Guest) -> anyhow::Result<()>,
 }
 
-/// Those of one round are switched on together: none of them touches what another one needs.
+/// The errors, grouped into rounds. The VMs of one round run concurrently, because their errors do not interfere.
 const ROUNDS: &[&[Refusal]] = &[
     &[
         Refusal {
@@ -201,7 +201,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         for (refusal, n) in all() {
             shows(refusal, &mut guests[n]).with_context(|| refusal.name.to_owned())?;
         }
-        // Each tries again in its own time: they are put right together.
+        // Apply all fixes before waiting, because each agent retries on its own schedule.
         for (refusal, n) in all() {
             if let Some(agent) = &refusal.agent {
                 (agent.mend)(stage, &guests[n]).with_context(|| refusal.name.to_owned())?;
@@ -229,7 +229,7 @@ fn shows(refusal: &Refusal, guest: &mut Guest) -> anyhow::Result<()> {
     }
 }
 
-/// Nothing of what was fetched was executed, or is left.
+/// Checks that cloud-init failed and that neither the agent's binary nor its unit was installed.
 fn never_began(guest: &Guest) -> anyhow::Result<()> {
     let status = String::from_utf8_lossy(&guest.ssh("cloud-init status", "")?.stdout).trim().to_owned();
     ensure!(status.contains("error"), "cloud-init says {status}");
@@ -259,7 +259,7 @@ fn goes_on(guest: &mut Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The console without what each line begins with, and what a table wrapped in one line again.
+/// Strips cloud-init's line prefixes from the console output and rejoins wrapped table rows.
 fn words(console: &str) -> String {
     let said = console.lines().map(|line| match line.find("cloud-init[") {
         Some(at) => line[at..].split_once("]: ").map_or(line, |(_, said)| said),

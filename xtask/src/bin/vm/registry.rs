@@ -1,6 +1,7 @@
-//! One registry, updated by two machines over CIFS and by the laptop over WebDAV at the same time: none of what was
-//! acknowledged is lost, and no reader sees a registry that is torn or missing. Samba is killed in the middle, then
-//! the machine that holds the lease.
+//! Updates one registry concurrently from two VMs over CIFS and from the CLI over WebDAV. No acknowledged update may be
+//! lost, and no reader may see a corrupt or missing registry.
+//!
+//! Samba is killed during the updates, and later the VM that holds the lease is too.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::PathBuf;
@@ -26,15 +27,15 @@ use serde_json::Value;
 
 use crate::stage::{FOREST, Stage, saw};
 
-/// Updates of each writer.
+/// The number of updates per writer.
 const UPDATES: usize = 100;
-/// How long Samba is away.
+/// The duration of the Samba outage.
 const AWAY: Duration = Duration::from_secs(5);
-/// How often the holder's power is cut at most, until it dies with the lease.
+/// Maximum number of power cuts to try until the VM dies while it holds the lease.
 const CUTS: usize = 5;
-/// So many nodes of each machine enter themselves at one moment.
+/// The number of nodes that each VM registers concurrently.
 const CROWDED: usize = 50;
-/// Between two reads on this machine.
+/// Delay between reads on the host.
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
@@ -63,7 +64,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     Ok(())
 }
 
-/// A hundred nodes enter themselves at one moment, half of them from each machine: one commit each, and in common ones.
+/// Registers 100 nodes concurrently, half from each VM, first with one commit per node and then with group commit.
 fn crowd(stage: &Stage, guests: &[Guest]) -> anyhow::Result<()> {
     for way in ["alone", "together"] {
         let begun = Instant::now();
@@ -123,8 +124,8 @@ fn plain_and_samba_killed(stage: &mut Stage, guests: &[Guest]) -> anyhow::Result
     Ok(all)
 }
 
-/// The machine that holds the lease dies. Between the look at the lease and the cut it may have given the lease back:
-/// then nobody's was left behind, and it is done again.
+/// Cuts the power of the VM that holds the lease. The VM may release the lease between the check and the cut, in which
+/// case the attempt is repeated.
 fn holder_killed(stage: &mut Stage, guests: &mut [Guest]) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for round in 1..=CUTS {
@@ -135,13 +136,13 @@ fn holder_killed(stage: &mut Stage, guests: &mut [Guest]) -> anyhow::Result<Vec<
         guest.power_on()?;
         guest.booted()?;
         guest.healthy()?;
-        // What was not on the disk yet is gone.
+        // Reinstall the client, because the power cut lost any data that was not synced.
         guest.sh("install -m 755 /mnt/forest/bin/share-client /usr/local/bin/")?;
     }
     bail!("of {CUTS} cuts of the holder's power none left its lease behind")
 }
 
-/// `false`: it held none when it died.
+/// Makes one attempt. Returns `false` if the VM did not hold the lease when it died.
 fn holder_killed_once(
     stage: &Stage,
     guests: &mut [Guest],
@@ -159,7 +160,7 @@ fn holder_killed_once(
     wait_for("its lease", || holder(&lease).as_deref() == Some(&dying))?;
     guests[1].power_cut();
     let cut = Instant::now();
-    // What it had sent by then has been done a second later, its release perhaps. A dead holder's lease stands for a
+    // Wait a second for requests in flight, which may include the lease's release. A dead holder's lease lasts a
     // minute.
     moment(Duration::from_secs(1));
     let holds = holder(&lease);
@@ -189,7 +190,7 @@ fn wait_for(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<(
     Ok(())
 }
 
-/// Who holds the lease, as its file says.
+/// Returns the lease holder recorded in the lease's file.
 fn holder(lease: &std::path::Path) -> Option<String> {
     let file = std::fs::read_dir(lease)
         .ok()?
@@ -199,7 +200,7 @@ fn holder(lease: &std::path::Path) -> Option<String> {
     Some(owner["owner"].as_str()?.to_owned())
 }
 
-/// Everything that was acknowledged stands in the registry.
+/// Checks that the registry contains every acknowledged update.
 fn kept(stage: &Stage, names: &[String]) -> anyhow::Result<()> {
     let text = std::fs::read(stage.lab.storage.forest().join("registry.json"))?;
     let registry = Registry::parse(&text)?;
@@ -216,7 +217,7 @@ fn kept(stage: &Stage, names: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One who updates, on a thread of its own.
+/// A registry writer that runs on its own thread.
 struct Writer {
     name: String,
     count: Arc<AtomicUsize>,
@@ -248,7 +249,7 @@ impl Writer {
                 written.names.extend(line.strip_prefix("ack ").map(str::to_owned));
                 counted.store(written.names.len(), Ordering::Relaxed);
             }
-            // One whose machine died ends with ssh's own patience.
+            // If the VM died, this returns when ssh times out.
             child.wait()?;
             written.complaints = complaining.join().expect("it ends")?;
             Ok(written)
@@ -312,7 +313,7 @@ fn laptop_door() -> anyhow::Result<WebDav> {
     Ok(WebDav::new(place, Box::new(client)))
 }
 
-/// Readers on the machines, at the laptop's door, and in the StorageBox's own directory.
+/// Registry readers in the VMs, over WebDAV, and directly in the Storage Box's directory.
 struct Readers {
     machines: Vec<(String, Child)>,
     stop: Arc<AtomicBool>,
@@ -334,7 +335,7 @@ impl Readers {
         Ok(Self { machines, stop, here })
     }
 
-    /// What each of them saw; none may have seen a torn or a missing one.
+    /// Stops the readers and prints their counts. Fails if any of them saw a corrupt or missing registry.
     fn stop(self, when: &str) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let mut seen = Vec::new();

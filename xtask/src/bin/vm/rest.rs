@@ -1,5 +1,5 @@
-//! A node that has nothing to do: what it asks of the share, and that it hears all the same of what others write, and of a
-//! share that goes.
+//! Measures an idle node's traffic to the share, and checks that it still notices changes by other writers and a share
+//! outage.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,11 @@ use serde_json::json;
 
 use crate::stage::{FOREST, Stage, saw};
 
-/// Until a node in which nothing happens is at rest.
+/// Time for an inactive node to switch to its idle schedule.
 const SETTLES: Duration = Duration::from_secs(45);
 const MINUTES: u64 = 2;
-/// The kernel counts each command, and sends up to three in one packet that is answered as one: a round trip.
+/// Prints the number of SMB commands and of round trips. The kernel counts each command, but sends up to three in one
+/// packet with one response.
 const COUNTS: &str = "awk '/^SMBs:/ { n += $2 } END { print n }' /proc/fs/cifs/Stats; \
     ss -Hti dport = :445 | grep -o 'data_segs_out:[0-9]*' | cut -d: -f2";
 

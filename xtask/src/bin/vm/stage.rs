@@ -1,4 +1,4 @@
-//! What every scenario begins with: a lab whose StorageBox holds a forest without nodes, and its programs.
+//! The fixture for every scenario: a lab whose Storage Box holds an empty forest and its binaries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use forest_tests::nats;
 use forest_tests::programs::built;
 use serde_json::{Value, json};
 
-/// The forest of every scenario.
+/// The forest id in every scenario.
 pub(super) const FOREST: &str = "grove";
 
-/// The lab and the programs of its guests.
+/// The lab and the binaries for its VMs.
 pub(super) struct Stage {
     pub(super) lab: Lab,
     pub(super) dir: PathBuf,
@@ -31,7 +31,7 @@ struct Program {
 }
 
 impl Stage {
-    /// Programs are the workspace's own build and the newest nats-server.
+    /// Creates the fixture, with the workspace's own agent build and the newest nats-server.
     pub(super) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
         let (agent, engine) = (dir.join("forest-agent"), nats::server());
         strip(&built("forest-agent"), &agent)?;
@@ -44,7 +44,8 @@ impl Stage {
         Ok(stage)
     }
 
-    /// A StorageBox as the laptop leaves it before the first node: the forest's record, the programs.
+    /// Resets the Storage Box to the state that the CLI leaves before the first node boots: the forest's record and the
+    /// binaries.
     pub(super) fn fresh(&mut self) -> anyhow::Result<()> {
         self.lab.storage.renew()?;
         self.lab.storage.put("bin/forest-agent", &self.agent.bytes)?;
@@ -55,19 +56,19 @@ impl Stage {
         self.lab.storage.put("registry.json", format!("{registry:#}\n").as_bytes())
     }
 
-    /// Puts a program of the tests' own among the others.
+    /// Uploads a stripped test binary to `bin/` on the share.
     pub(super) fn put_built(&self, name: &str) -> anyhow::Result<()> {
         let stripped = self.dir.join(name);
         strip(&built(name), &stripped)?;
         self.lab.storage.put(&format!("bin/{name}"), &fs::read(&stripped)?)
     }
 
-    /// The agent that travels, as a file.
+    /// Returns the path of the stripped agent binary that the VMs download.
     pub(super) fn agent(&self) -> PathBuf {
         self.dir.join("forest-agent")
     }
 
-    /// What node `n` is told.
+    /// Returns the user data for node `n`.
     pub(super) fn plan(&self, n: u8) -> UserData {
         UserData {
             forest: FOREST.parse().expect("an id"),
@@ -91,10 +92,10 @@ impl Stage {
         }
     }
 
-    /// Guest `n`, told this, and not yet switched on.
+    /// Creates VM `n` with the user data `plan`, without powering it on.
     ///
-    /// One line is told beside it: the kernel of the guests knows no nftables of family inet, so that the agent
-    /// could never say that all is well. What it says of that kernel, `refusals` shows.
+    /// It also disables firewall management. The VM kernel does not support the nftables inet family, so the agent
+    /// would never become healthy otherwise. The `refusals` scenario tests that error.
     pub(super) fn off(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         let text = plan.render()?;
         let text = text.expose();
@@ -103,26 +104,26 @@ impl Stage {
         self.lab.guest(n, &text.replace(engine, managed))
     }
 
-    /// Guest `n`, told this and nothing else, and not yet switched on.
+    /// Creates VM `n` with the unmodified user data `plan`, without powering it on.
     pub(super) fn off_as_it_is(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         self.lab.guest(n, plan.render()?.expose())
     }
 
-    /// Guest `n`, told this, and switched on.
+    /// Creates VM `n` with the user data `plan` and powers it on.
     pub(super) fn planted(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         let mut guest = self.off(n, plan)?;
         guest.power_on()?;
         Ok(guest)
     }
 
-    /// The registry as it lies on the StorageBox.
+    /// Reads the registry directly from the Storage Box's directory.
     pub(super) fn registry(&self) -> anyhow::Result<Value> {
         let path: PathBuf = self.lab.storage.forest().join("registry.json");
         let text = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
         serde_json::from_slice(&text).with_context(|| format!("{} is no JSON", path.display()))
     }
 
-    /// The entries of the forest's nodes.
+    /// Returns the registry entries of the forest's nodes.
     pub(super) fn entries(&self) -> anyhow::Result<Vec<Value>> {
         Ok(self.registry()?["nodes"][FOREST].as_array().cloned().unwrap_or_default())
     }
@@ -139,19 +140,19 @@ impl Program {
     }
 }
 
-/// Without its symbols it travels in a third of the time.
+/// Strips a binary's symbols, which cuts its transfer time to a third.
 fn strip(from: &Path, to: &Path) -> anyhow::Result<()> {
     let status = Command::new("strip").arg("-o").arg(to).arg(from).status().context("failed to run strip")?;
     ensure!(status.success(), "strip {} failed: {status}", from.display());
     Ok(())
 }
 
-/// A line of what was seen.
+/// Prints one observation.
 pub(super) fn saw(what: &str, value: impl std::fmt::Display) {
     println!("    {what}: {value}");
 }
 
-/// A number that the environment gives.
+/// Returns the environment variable `name` as a number, if it is one.
 pub(super) fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }

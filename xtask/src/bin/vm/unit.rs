@@ -1,5 +1,5 @@
-//! The unit under a real systemd: what systemd says of it, an agent that freezes, one that is killed, one that is
-//! replaced by a newer one. The engine notices nothing of any of it.
+//! Tests the agent's unit under a real systemd: `systemd-analyze` results, and an agent that freezes, is killed or is
+//! upgraded. None of these may restart the engine.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,12 @@ use anyhow::{Context, ensure};
 
 use crate::stage::{Stage, saw};
 
-/// The most that `systemd-analyze security` may say.
+/// The maximum exposure level that `systemd-analyze security` may report.
 const EXPOSURE: f32 = 3.0;
 /// Twice the unit's `TimeoutStartSec`.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 const UNITS: &str = "/etc/systemd/system";
-/// CAP_SYS_ADMIN among a process's capabilities.
+/// The bit for `CAP_SYS_ADMIN` in a capability mask.
 const SYS_ADMIN: u64 = 1 << 21;
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
@@ -49,7 +49,7 @@ fn analyzed(guest: &Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The agent may not mount, and its servers may nothing at all.
+/// Checks that the agent cannot mount, and that its servers run unprivileged with no capabilities.
 fn confined(guest: &Guest) -> anyhow::Result<()> {
     let servers = guest.sh(
         "for pid in $(pgrep -x nats-server); do \
@@ -69,7 +69,7 @@ fn confined(guest: &Guest) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// The share is there for everybody on the machine, and nothing on it is a program.
+/// Checks that the share is mounted in the host's namespace, with options that forbid executing files from it.
 fn shared(guest: &Guest) -> anyhow::Result<()> {
     let mount = guest.sh("grep ' /mnt/forest cifs ' /proc/1/mounts")?;
     saw("the share as the host sees it", &mount);
@@ -79,7 +79,7 @@ fn shared(guest: &Guest) -> anyhow::Result<()> {
     guest.sh("test -s /mnt/forest/registry.json").map(drop)
 }
 
-/// Engine and witness: pid and start of each.
+/// Returns the pid and start time of the engine and of the witness.
 pub(super) fn servers(guest: &Guest) -> anyhow::Result<String> {
     let servers = guest.sh(
         "for pid in $(pgrep -x nats-server | sort -n); do echo $pid@$(cut -d' ' -f22 /proc/$pid/stat); done",
@@ -93,7 +93,7 @@ pub(super) fn property(guest: &Guest, name: &str) -> anyhow::Result<String> {
     guest.sh(&format!("systemctl show forest-agent -p {name} --value"))
 }
 
-/// Another agent is at work, the node is well, and its servers went on.
+/// Checks that systemd started a new agent, that the node is healthy, and that its servers kept running.
 fn taken_over(
     guest: &mut Guest,
     what: &str,
@@ -115,7 +115,7 @@ fn taken_over(
     Ok(())
 }
 
-/// How often systemd has started it again. On a machine that has no time for it, once more than anybody wanted.
+/// Returns how often systemd has restarted the agent. An overloaded machine can cause one extra restart.
 fn restarts(guest: &Guest) -> anyhow::Result<u64> {
     Ok(property(guest, "NRestarts")?.parse()?)
 }
@@ -158,7 +158,7 @@ fn killed_while_share_hangs(stage: &Stage, guest: &mut Guest) -> anyhow::Result<
     guest.healthy().context("after the share came back").map(drop)
 }
 
-/// A newer agent in the old one's place, and `systemctl reload`.
+/// Replaces the agent's binary and checks that `systemctl reload` upgrades the running agent in place.
 fn replaced(guest: &mut Guest) -> anyhow::Result<()> {
     let (pid, servers_before, restarts_before) =
         (property(guest, "MainPID")?, servers(guest)?, restarts(guest)?);
@@ -184,7 +184,7 @@ fn replaced(guest: &mut Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `systemctl stop` takes the servers along, and `start` brings them back.
+/// Checks that `systemctl stop` also stops the servers, and that `start` brings them back.
 fn stopped(guest: &mut Guest, servers_before: &str) -> anyhow::Result<()> {
     guest.sh("systemctl stop forest-agent")?;
     let left = guest.sh("pgrep -x nats-server || true")?;

@@ -1,5 +1,5 @@
-//! A node leaves while things are killed with -9 at moments nobody chose: it is out in the end, those who stay are
-//! well, and nothing that was acknowledged is lost.
+//! A node leaves while processes are killed at random times. The leave must complete, the remaining nodes must be
+//! healthy, and no acknowledged message may be lost.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::common::streams::config;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_leave_that_is_killed_at_any_moment_comes_to_its_end() {
+fn leave_completes_without_data_loss_despite_random_kills() {
     rounds("a node leaves", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..4);
@@ -26,7 +26,7 @@ fn a_leave_that_is_killed_at_any_moment_comes_to_its_end() {
         let client = Client::connect(&forest.clients());
         client.run(|js| async move {
             make(&js, config("orders", 2)).await;
-            // On any node, the one that leaves among them.
+            // This single replica can be on any node, including the one that leaves.
             make(&js, config("alone", 1)).await;
             put(&js, "alone.x", "1").await;
         });
@@ -41,7 +41,7 @@ fn a_leave_that_is_killed_at_any_moment_comes_to_its_end() {
             told.push(format!("{victim:?} of {whom} killed after {} ms", wait.as_millis()));
         }
         drop(follower.ended());
-        // Whoever asked may have given up while the agent was away; the node leaves all the same.
+        // The first command may have given up while the agent was down, but the node still leaves.
         forest.nodes[leaver].until_succeeds(&["leave"]);
         drop(forest.gone(leaver));
         forest.until_well();

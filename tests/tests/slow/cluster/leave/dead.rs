@@ -1,4 +1,4 @@
-//! Nodes that are dead for good are forgotten, also where the quorum went with them.
+//! `forget` removes a permanently dead node, even if quorum was lost with it.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ const MESSAGES: u64 = 500;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_nodes_whose_founder_is_dead_with_the_witness_are_rescued() {
+fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     rescue_after_the_founder_dies(&nats::server());
 }
 
@@ -66,7 +66,8 @@ fn rescue_after_the_founder_dies(server: &Path) {
     let all: HashSet<u64> = (1..=MESSAGES).collect();
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
     crate::common::schema::check("forget", &told);
-    // An old server does not go on with half of a stream's replicas: what there is of it is left as it is.
+    // An older server cannot continue a stream with half of its replicas. The stream stays leaderless and its data is
+    // kept.
     let old = told["rescued"] == "stand_in";
     let leaderless = if old { serde_json::json!(["ours"]) } else { serde_json::json!([]) };
     assert_eq!(told["leaderless"], leaderless, "{told:#}");
@@ -82,7 +83,7 @@ fn rescue_after_the_founder_dies(server: &Path) {
         });
         assert_eq!(client.run(|js| async move { numbers(&js, name).await }), all, "{name}");
     }
-    // It goes on as any forest does.
+    // The rescued forest can grow normally.
     forest.plant_as("grove-node-3");
     forest.until_well();
     forest.stop();

@@ -1,4 +1,4 @@
-//! What cannot be done without a loss is refused, with the reason, and nothing has changed then.
+//! A `leave` or `forget` that would lose data or quorum is refused with a reason, and changes nothing.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, make};
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::common::cluster::Forest;
 use crate::common::streams::config;
 
-/// Runs a command of node `index` that is to fail; its JSON.
+/// Runs a command on node `index`, asserts that it fails, and returns the JSON error.
 #[track_caller]
 fn refused(forest: &Forest, index: usize, args: &[&str]) -> Value {
     let output = forest.nodes[index].run(&[args, &["--json"]].concat());
@@ -25,7 +25,7 @@ fn entries(forest: &Forest) -> usize {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn the_last_node_stays_with_its_streams_unless_forced() {
+fn last_node_with_streams_leaves_only_with_force() {
     let mut forest = Forest::grown(&nats::server(), 1);
     let client = Client::connect(&forest.clients());
     client.run(|js| async move { make(&js, config("orders", 1)).await });
@@ -38,16 +38,16 @@ fn the_last_node_stays_with_its_streams_unless_forced() {
     let told: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(told["lost"], serde_json::json!(["orders"]), "{told:#}");
     let node = forest.gone(0);
-    // What was destroyed for the forest lies aside on this machine.
+    // The store is moved aside instead of being deleted.
     let aside = node.path("jetstream/jetstream.left-0");
     assert!(aside.is_dir(), "{}", aside.display());
-    // Once more changes nothing.
+    // Running `leave` again succeeds.
     assert!(node.run(&["leave"]).status.success());
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_node_that_the_quorum_needs_stays() {
+fn leave_is_refused_if_it_would_break_quorum() {
     let mut forest = Forest::grown(&nats::server(), 3);
     assert_eq!(refused(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_lives");
     assert_eq!(refused(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_lives");
@@ -60,7 +60,7 @@ fn a_node_that_the_quorum_needs_stays() {
     assert_eq!(error["reason"], "leave_quorum");
     assert!(error["message"].as_str().unwrap().contains("grove-node-3"), "{error:#}");
     assert_eq!(entries(&forest), 3);
-    // Forgotten first, it is in nobody's way.
+    // Once the dead node is forgotten, the leave is allowed.
     let output = forest.nodes[1].run(&["forget", "grove-node-3", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     forest.nodes.pop();
@@ -72,7 +72,7 @@ fn a_node_that_the_quorum_needs_stays() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_stream_for_which_there_is_no_room_elsewhere_keeps_its_node() {
+fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
     let mut forest = Forest::grown(&nats::server(), 2);
     let client = Client::connect(&forest.clients());
     let told = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
@@ -94,7 +94,7 @@ fn a_stream_for_which_there_is_no_room_elsewhere_keeps_its_node() {
 }
 
 impl Forest {
-    /// Everything of node `index` dies at once, as a host does.
+    /// Kills all processes of node `index`, to simulate a host failure.
     pub(in super::super) fn kill_host(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.signal(Signal::KILL);

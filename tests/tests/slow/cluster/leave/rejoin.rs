@@ -1,4 +1,4 @@
-//! Nodes that come back after they have left, or were given up.
+//! Nodes rejoin a forest after they have left or were forgotten.
 
 use forest_tests::client::{Client, make};
 use forest_tests::nats;
@@ -10,7 +10,7 @@ use crate::common::schema::check as check_schema;
 use crate::common::streams::config;
 
 impl Forest {
-    /// Brings node `index` back by the one command for it.
+    /// Runs `rejoin` on node `index` and returns its JSON output.
     #[track_caller]
     fn rejoins(&self, index: usize) -> Value {
         let output = self.nodes[index].run(&["rejoin", "--json"]);
@@ -30,7 +30,7 @@ impl Forest {
         assert_eq!(self.rejoins(index)["status"], "joins");
     }
 
-    /// Waits for the group's five minutes, and some more.
+    /// Waits until node `index` is a member again, which takes more than the meta group's five-minute rejoin delay.
     #[track_caller]
     fn is_let_in(&mut self, index: usize) {
         let status = self.nodes[index].run(&["status", "--wait", "400s"]);
@@ -39,10 +39,11 @@ impl Forest {
     }
 }
 
-/// A group lets nobody back in for five minutes after it took him out. Meanwhile nothing may say that all is well.
+/// The meta group rejects a server for five minutes after a peer-remove. The node must not report healthy during that
+/// time.
 #[test]
 #[ignore = "slow: make test-full"]
-fn who_left_joins_again_by_a_command() {
+fn rejoining_node_reports_not_member_during_the_rejoin_delay() {
     let mut forest = Forest::grown(&nats::server(), 2);
     forest.leaves_and_joins(1);
     forest.nodes[1].until_reason("nats:jetstream", "not_member");
@@ -51,7 +52,7 @@ fn who_left_joins_again_by_a_command() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn who_left_is_a_member_again_and_so_is_who_was_given_up() {
+fn node_becomes_a_member_again_after_leave_and_after_forget() {
     let mut forest = Forest::grown(&nats::server(), 2);
     let client = Client::connect(&[forest.nodes[0].client_address()]);
     client.run(|js| async move {

@@ -1,6 +1,9 @@
-//! A forest on Hetzner Cloud from nothing but a token to nothing, as a person plants it, with whole machines behind the API:
-//! the real `morpheus init cloud` and `morpheus plant cloud medium`, user-data through cloud-init, programs over TLS and over CIFS, three agents under
-//! systemd, one cluster; `status`, `logs` by ssh, `teardown`. The API is the fake one.
+//! End-to-end scenario for a Hetzner Cloud forest, from only an API token to teardown. The API is fake, but its servers
+//! are full VMs.
+//!
+//! It runs the real `morpheus init cloud` and `morpheus plant cloud medium`. cloud-init executes the user data,
+//! binaries are downloaded over TLS and CIFS, and three agents under systemd form one cluster. It then runs `status`,
+//! `logs` over ssh, and `teardown`.
 
 mod project;
 
@@ -21,13 +24,13 @@ use serde_json::Value;
 use crate::stage::{FOREST, Stage, saw};
 use project::{Project, Ran};
 
-/// What `medium` means.
+/// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
-/// What stays of a registry without forests, and Apache's own.
+/// The files that remain after teardown: those of the empty registry, and Apache's own.
 const STAY: [&str; 4] = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    // A StorageBox on which nothing was ever planted.
+    // Start from a Storage Box that has never had a forest.
     stage.lab.storage.renew()?;
     fs::remove_dir_all(stage.lab.storage.forest())?;
     found_by_name(stage)?;
@@ -41,7 +44,8 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     torn_down(stage, guests, &mut project)
 }
 
-/// The laptop finds the StorageBox by its name, as the guests do: in this process's own mounts.
+/// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by covering `/etc/hosts` in this process's
+/// mount namespace.
 fn found_by_name(stage: &Stage) -> anyhow::Result<()> {
     let hosts = stage.dir.join("hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{BOX} box.test\n"))?;
@@ -74,7 +78,8 @@ fn planted(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> any
     Ok(())
 }
 
-/// Each machine was told, byte for byte, what POST /servers had, and has the address that the API shows.
+/// Checks that each VM received exactly the user data of its `POST /servers` request, and has the address that the API
+/// reports.
 fn told_what_was_sent(guests: &[Guest], project: &Project) -> anyhow::Result<()> {
     let servers = project.api.world().all("servers");
     for (id, request) in &project.made {
@@ -94,7 +99,7 @@ fn told_what_was_sent(guests: &[Guest], project: &Project) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Booted without complaint; agent and engine are those that travelled; the share is mounted, the unit runs.
+/// Checks that each VM booted without errors, runs the uploaded agent under an active unit, and has the share mounted.
 fn machines(stage: &Stage, guests: &mut [Guest]) -> anyhow::Result<()> {
     let shelf = names(&stage.lab.storage.forest().join("bin"))?;
     saw("bin/ on the share", shelf.iter().cloned().collect::<Vec<_>>().join(", "));
@@ -122,9 +127,10 @@ fn machines(stage: &Stage, guests: &mut [Guest]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Three nodes of one cluster, in the registry by the addresses of their machines; and `status` says so.
+/// Checks that the three nodes form one cluster, that the registry has their VMs' addresses, and that `status`
+/// succeeds.
 fn one_cluster(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
-    // A node that is well may warn for a moment on a loaded machine, and the witness leaves when it may.
+    // Poll, because a healthy node may briefly warn on a loaded machine and the witness leaves asynchronously.
     for guest in guests.iter_mut() {
         let size = |health: &Value| health["checks"]["nats:jetstream"][0]["observedValue"].clone();
         guest.until_health("the three are one cluster", |health| {
@@ -147,7 +153,7 @@ fn one_cluster(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) ->
     }
 }
 
-/// By ssh, with the laptop's key.
+/// Checks that `morpheus logs` fetches every node's log over ssh, with the operator's key.
 fn logs(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
     let mut logs = project.morpheus(&["logs", FOREST])?;
     let ran = project.run(stage, guests, &mut logs)?;
@@ -159,8 +165,8 @@ fn logs(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow
     Ok(())
 }
 
-/// Each node has an account of its own on the share. It gets another one while it serves; the old one ends then, and the new
-/// one with its node.
+/// Checks that each node has its own sub-account on the share. Rotation replaces it while the node runs and revokes the
+/// old one. Removing the node revokes the new one.
 fn accounts(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
     let last = format!("{FOREST}-node-{NODES}");
     let before = project.api.account(&last).context("an account of its own")?;
@@ -190,7 +196,7 @@ fn accounts(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> an
     Ok(())
 }
 
-/// Does this account open the share by SMB, and by WebDAV? Asked by a machine beside it.
+/// Returns whether the account can access the share over SMB and over WebDAV, tested from `guest`.
 fn opens(guest: &Guest, account: &Account) -> anyhow::Result<[bool; 2]> {
     let Account { username, password } = account;
     let options = format!("ip={BOX},username={username},password={password},vers=3.1.1,seal");
@@ -205,7 +211,8 @@ fn opens(guest: &Guest, account: &Account) -> anyhow::Result<[bool; 2]> {
     Ok([by_smb == "in", by_webdav == "200"])
 }
 
-/// No server, firewall, group, key, record, entry, secret or program is left.
+/// Runs teardown and checks that no server, firewall, placement group, ssh key, registry record, secret or binary
+/// remains.
 fn torn_down(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
     let mut teardown = project.morpheus(&["teardown", FOREST, "--yes"])?;
     let ran = project.run(stage, guests, &mut teardown)?;
@@ -226,14 +233,15 @@ fn torn_down(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> a
         ensure!(left == 0, "{registry:#}");
     }
     let mut files = names(&stage.lab.storage.forest())?;
-    // Of a machine that was deleted in the middle of an update stays what it had prepared, until others clear it away.
+    // A VM that was deleted in the middle of an update leaves its staged lease files until another writer cleans them
+    // up.
     files.retain(|name| !STAY.contains(&name.as_str()) && !name.starts_with(".registry.lease."));
     saw("files left beside the empty registry", files.len());
     ensure!(files.is_empty(), "the share has {files:?}");
     Ok(())
 }
 
-/// What a directory holds, but for Apache's own.
+/// Returns the names in a directory, except Apache's `.DAV`.
 fn names(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let entries = fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();

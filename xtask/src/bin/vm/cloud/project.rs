@@ -1,5 +1,5 @@
-//! A project of Hetzner Cloud whose servers are guests of the lab, and the laptop that plants there: the fake API on
-//! the loopback of the lab's network, a home, a configuration, and the program `morpheus`.
+//! A fake Hetzner Cloud project whose servers are lab VMs, and the CLI environment that uses it: a home directory, a
+//! configuration and the `morpheus` binary. The fake API listens on the lab's loopback.
 
 use std::fs::{self, File};
 use std::net::Ipv6Addr;
@@ -19,15 +19,16 @@ use serde_json::Value;
 
 use crate::stage::Stage;
 
-/// The network of all servers, of which each has a /64, as a provider gives it.
+/// Prefix length of the network that contains all servers. Each server gets a /64, as with a real provider.
 const PREFIX: u8 = 48;
-/// Between two looks whether a command has ended.
+/// Interval for polling whether a command has exited.
 const LOOK: Duration = Duration::from_millis(50);
-/// Far beyond what a machine takes that is just being deleted.
+/// Timeout for a VM's deletion, far longer than it normally takes.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What the provider's image does by itself: the kernel of the guests knows no nftables of family inet, so that an agent
-/// which manages the firewall could never say that all is well. One line tells it so, before it starts; the user-data
-/// stays as it was sent.
+/// Vendor data that disables the agent's firewall management before the agent starts, without changing the user data.
+///
+/// The VM kernel does not support the nftables inet family, so an agent that manages the firewall would never become
+/// healthy.
 const IMAGE: &str = r#"#cloud-config
 bootcmd:
 - - sh
@@ -40,43 +41,43 @@ bootcmd:
     chmod 755 /etc/no-firewall
 "#;
 
-/// What the API did, and who waits until it is so.
+/// A change requested through the API, and the channel that reports its completion.
 struct Order {
     what: Asked,
     done: Sender<()>,
 }
 
 enum Asked {
-    /// A server with this number, by this request.
+    /// A server was created. Holds its id and the request body.
     Made(u64, Value),
-    /// The server with this number is deleted.
+    /// The server with this id was deleted.
     Gone(u64),
 }
 
-/// The project and its laptop.
+/// The fake project and its CLI environment.
 pub(super) struct Project {
     pub(super) api: FakeHetzner,
-    /// Every server that was made: its number, and the request.
+    /// Every server that was created, as (id, request body).
     pub(super) made: Vec<(u64, Value)>,
     orders: Receiver<Order>,
     home: PathBuf,
     certificate: PathBuf,
 }
 
-/// What a command did.
+/// The result of a command.
 pub(super) struct Ran {
-    /// Its exit code.
+    /// The exit code.
     pub(super) code: Option<i32>,
-    /// What stood on its screen: both outputs in the order in which they came.
+    /// The command's stdout and stderr, interleaved in order.
     pub(super) screen: String,
-    /// So long it took.
+    /// The command's duration.
     pub(super) took: Duration,
 }
 
 impl Project {
-    /// An empty project, and a laptop that never planted anything.
+    /// Creates an empty project and a new CLI environment.
     pub(super) fn new(stage: &Stage) -> anyhow::Result<Self> {
-        // Servers have networks of their own, and the laptop has a way into the internet, as far as it can see.
+        // Add a route to the servers' networks, and a default route so that the CLI sees IPv6 connectivity.
         ip(&["-6", "route", "replace", &format!("{}/{PREFIX}", address(0, 0)), "dev", "br0"])?;
         ip(&["-6", "route", "replace", "default", "dev", "br0"])?;
         let (sender, orders) = channel();
@@ -92,7 +93,7 @@ impl Project {
         Ok(Self { api, made: Vec::new(), orders, home, certificate: stage.lab.image().join("box.crt") })
     }
 
-    /// `morpheus` with these arguments, and nothing of this process's environment.
+    /// Returns a morpheus command that inherits none of this process's environment.
     pub(super) fn morpheus(&self, args: &[&str]) -> anyhow::Result<Command> {
         let mut command = Command::new(built("morpheus"));
         command.args(args).env_clear().current_dir(&self.home).stdin(Stdio::null());
@@ -104,7 +105,7 @@ impl Project {
         Ok(command)
     }
 
-    /// Runs a command to its end, and meanwhile does with the guests what it asks of the API.
+    /// Runs a command to completion, while creating and deleting the VMs that it requests from the API.
     pub(super) fn run(
         &mut self,
         stage: &Stage,
@@ -135,7 +136,7 @@ impl Project {
         Ok(Ran { code: status.code(), screen, took: begun.elapsed() })
     }
 
-    /// Until no guest is left of the servers that were deleted.
+    /// Processes API deletions until no VM is left.
     pub(super) fn until_all_are_gone(
         &mut self,
         stage: &Stage,
@@ -158,12 +159,12 @@ impl Project {
             }
             Asked::Gone(id) => guests.retain(|guest| guest.ip() != address(net(id), 1)),
         }
-        // A fake that has ended waits for nothing.
+        // The send fails only if the fake API has stopped waiting.
         let _ = order.done.send(());
         Ok(())
     }
 
-    /// The machine behind a server: it is told what the request has, and has the server's name and address.
+    /// Powers on the VM for a new server, with the request's user data and the server's name and address.
     fn switched_on(&self, stage: &Stage, id: u64, request: &Value) -> anyhow::Result<Guest> {
         let text = |key: &str| request[key].as_str().with_context(|| format!("a server without {key}"));
         let host = Host { name: text("name")?.to_owned(), ip: address(net(id), 1), prefix: PREFIX };
@@ -175,7 +176,7 @@ impl Project {
     }
 }
 
-/// What the API shows as the server's address is the guest's.
+/// Returns hooks that forward server creation and deletion to `sender`, and make the API report each VM's real address.
 fn hooks(sender: Sender<Order>) -> Hooks {
     let (made, gone) = (sender.clone(), sender);
     Hooks {
@@ -186,7 +187,7 @@ fn hooks(sender: Sender<Order>) -> Hooks {
     }
 }
 
-/// Asks, and waits until it is done, or nobody is there who could.
+/// Sends a request and waits until it is complete or the receiver is gone.
 fn ask(orders: &Sender<Order>, what: Asked) {
     let (done, end) = channel();
     if orders.send(Order { what, done }).is_ok() {
@@ -194,7 +195,7 @@ fn ask(orders: &Sender<Order>, what: Asked) {
     }
 }
 
-/// A home with a key that opens the guests, and a configuration that says where it lies.
+/// Creates a home directory with the ssh key for the VMs and a configuration that points to it.
 fn furnish(home: &Path, image: &Path) -> anyhow::Result<()> {
     let _ = fs::remove_dir_all(home);
     fs::create_dir_all(home)?;
@@ -214,12 +215,12 @@ fn ip(args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The number of a server's network; the StorageBox's is 0.
+/// Returns the subnet number of the server `id`. Subnet 0 belongs to the Storage Box.
 fn net(id: u64) -> u16 {
     u16::try_from(id % 60_000).unwrap_or_default() + 1
 }
 
-/// An address of the lab.
+/// Returns the lab address of `host` in the subnet `net`.
 fn address(net: u16, host: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd77, 0, 0, net, 0, 0, 0, host)
 }

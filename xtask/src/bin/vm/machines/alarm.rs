@@ -1,6 +1,8 @@
-//! Keeps the clock of a guest going. On a busy host User-Mode Linux (6.1.176) misses a tick now and then, and waits for it
-//! for ever: its kernel spins in its idle loop, and whoever connects gets no answer. A tick is a SIGALRM that it sends itself;
-//! one from outside does as well, and one too many is none to it.
+//! Keeps a VM's clock ticking.
+//!
+//! On a busy host, User-Mode Linux (6.1.176) occasionally misses a timer tick and waits for it forever: the kernel
+//! spins in its idle loop and stops responding. A tick is a SIGALRM that it sends to itself. One from outside works
+//! too, and extra ones are harmless.
 
 use std::fs;
 use std::io;
@@ -11,15 +13,15 @@ use std::time::Duration;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// SIGALRM among the signals that a process catches, in `/proc/PID/status`.
+/// The bit for SIGALRM in the `SigCgt` mask of `/proc/PID/status`.
 const ALARM: u64 = 1 << 13;
 
-/// Dropped, it rings no more.
+/// A background thread that sends SIGALRM to a VM every second, until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Alarm(#[expect(dead_code, reason = "its end is what tells")] Sender<()>);
 
 impl Alarm {
-    /// For the guest whose kernel is `child`, for as long as that lives.
+    /// Starts sending ticks to the VM whose kernel process is `child`. It stops if that process exits.
     pub(super) fn of(child: &Child) -> io::Result<Self> {
         let pid =
             i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
@@ -28,7 +30,7 @@ impl Alarm {
         let (until_dropped, ended) = mpsc::channel::<()>();
         std::thread::Builder::new().name("guest-alarm".to_owned()).spawn(move || {
             while ended.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
-                // Until it is caught it would end the process.
+                // SIGALRM would kill the process before it has installed a handler.
                 if catches(&status) && pidfd_send_signal(&kernel, Signal::ALARM).is_err() {
                     return;
                 }

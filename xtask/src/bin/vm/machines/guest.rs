@@ -1,4 +1,4 @@
-//! One virtual machine: switched on, asked by ssh, cut off, and its power cut.
+//! Controls one virtual machine: power on, power cut, reboot, ssh commands and health checks.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -17,28 +17,29 @@ use super::run;
 use forest_tests::http;
 use forest_tests::wait::{pause, pauses, until};
 
-/// cloud-init's last word on the console.
+/// Text in cloud-init's final console line.
 const FINISHED: &str = "finished at";
-/// Far beyond what a boot takes on a loaded machine.
+/// Timeout for a boot, far longer than one takes on a loaded host.
 const PATIENCE: Duration = Duration::from_secs(1500);
-/// Far beyond what the agent of a machine that runs takes; within this there is time for a second try.
+/// Timeout for waiting on the agent of a running VM. It is generous, but leaves time for a second attempt.
 const PATIENCE_WITH_AGENT: Duration = Duration::from_secs(600);
 
-/// So many pauses lie between two looks: a guest has one slow processor, and every answer is taken from what is waited for.
+/// The poll interval, as a multiple of the base interval. A VM has one slow CPU, so each poll delays the work that is
+/// being waited for.
 const PAUSES: u64 = 10;
 
-/// Who a guest is in its network.
+/// A VM's network identity.
 #[derive(Debug, Clone)]
 pub(crate) struct Host {
-    /// Its hostname.
+    /// The hostname.
     pub(crate) name: String,
-    /// Its address.
+    /// The IPv6 address.
     pub(crate) ip: Ipv6Addr,
-    /// The length of the network's prefix.
+    /// The network's prefix length.
     pub(crate) prefix: u8,
 }
 
-/// A guest. Dropped, its power is cut.
+/// A virtual machine. Its power is cut on drop.
 #[derive(Debug)]
 pub(crate) struct Guest {
     n: u8,
@@ -57,14 +58,14 @@ impl Guest {
         Ok(this)
     }
 
-    /// The CD that tells cloud-init who the guest is.
+    /// Builds the cloud-init seed ISO with the VM's user data, metadata and network configuration.
     fn seed(&self, user_data: &str) -> anyhow::Result<()> {
         let seed = self.dir.join("seed");
         fs::create_dir_all(&seed)?;
         fs::write(seed.join("user-data"), user_data)?;
         let name = self.name();
         fs::write(seed.join("meta-data"), format!("instance-id: {name}\nlocal-hostname: {name}\n"))?;
-        // Without these two, networkd waits for a router that is not there.
+        // Without the `accept-ra` and `link-local` settings, networkd waits for a router that does not exist.
         let network = format!(
             "version: 2\nethernets:\n  vec0:\n    addresses: [\"{}/{}\"]\n    accept-ra: false\n    link-local: []\n",
             self.host.ip, self.host.prefix
@@ -73,10 +74,11 @@ impl Guest {
         self.burn()
     }
 
-    /// What its provider's image does by itself at the first boot: a cloud-config beside the user-data.
+    /// Sets the vendor data: a cloud-config that the provider's image would apply at first boot, in addition to the
+    /// user data.
     ///
     /// # Errors
-    /// The CD cannot be made anew.
+    /// Fails if the seed ISO cannot be rebuilt.
     pub(crate) fn vendor_data(&self, text: &str) -> anyhow::Result<()> {
         fs::write(self.dir.join("seed/vendor-data"), text)?;
         self.burn()
@@ -90,29 +92,29 @@ impl Guest {
         made.map(drop)
     }
 
-    /// Its hostname.
+    /// Returns the hostname.
     #[must_use]
     pub(crate) fn name(&self) -> String {
         self.host.name.clone()
     }
 
-    /// Its address.
+    /// Returns the IPv6 address.
     #[must_use]
     pub(crate) fn ip(&self) -> Ipv6Addr {
         self.host.ip
     }
 
-    /// Switches it on; its disk is as it was left.
+    /// Powers the VM on. Its disk keeps the contents from the previous run.
     ///
     /// # Errors
-    /// User-Mode Linux cannot be started.
+    /// Fails if the VM is already on or User-Mode Linux cannot be started.
     pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
         ensure!(self.power.is_none(), "{} is on already", self.name());
         let (dir, n) = (self.dir.display(), self.n);
         let console = File::create(self.console_file())?;
         let child = Command::new("linux.uml")
             .env("TMPDIR", &self.dir)
-            // Without it, no guest starts on a processor with AMX.
+            // Without this library, no VM starts on a CPU with AMX.
             .env("LD_PRELOAD", self.image.join("xstate.so"))
             .arg(format!("umid={}", self.name()))
             .arg(format!("uml_dir={dir}"))
@@ -131,7 +133,7 @@ impl Guest {
                 "net.ifnames=0",
                 "quiet",
                 "systemd.show_status=1",
-                // On a busy host its own units take longer than the ninety seconds that they have.
+                // On a busy host, the VM's own units exceed the default timeout of 90 seconds.
                 "systemd.default_timeout_start_sec=600",
             ])
             .stdin(Stdio::null())
@@ -145,7 +147,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Pulls the plug: what was not on the disk is lost.
+    /// Cuts the power. Data that was not written to disk is lost.
     pub(crate) fn power_cut(&mut self) {
         let Some(mut child) = self.power.take() else { return };
         if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
@@ -154,13 +156,13 @@ impl Guest {
         let _ = child.wait();
     }
 
-    /// Shuts it down in order, and switches it on again: a reboot. (One that User-Mode Linux does by itself comes back
-    /// without a network: its tap is still held.)
+    /// Reboots the VM by shutting it down cleanly and powering it on again. After its own reboot, User-Mode Linux would
+    /// have no network, because the tap device is still held.
     ///
     /// # Errors
-    /// It does not shut down.
+    /// Fails if the VM does not shut down.
     pub(crate) fn reboot(&mut self) -> anyhow::Result<()> {
-        // The answer is cut off.
+        // The shutdown cuts the ssh connection, so ignore the result.
         let _ = self.ssh("systemctl poweroff", "")?;
         let mut child = self.power.take().context("it is off")?;
         let begun = Instant::now();
@@ -174,10 +176,10 @@ impl Guest {
         self.power_on()
     }
 
-    /// Waits until cloud-init says that it is done, well or not.
+    /// Waits until cloud-init has finished, with or without errors.
     ///
     /// # Errors
-    /// It never does, or the guest dies.
+    /// Fails on timeout or if the VM dies.
     pub(crate) fn booted(&mut self) -> anyhow::Result<()> {
         let name = self.name();
         let finished = |guest: &mut Self| {
@@ -190,10 +192,10 @@ impl Guest {
         self.wait_at_most(PATIENCE, &format!("cloud-init of {name} finishes"), finished)
     }
 
-    /// Looks until `look` gives something.
+    /// Polls `look` until it returns `Some`, and returns the value.
     ///
     /// # Errors
-    /// It never does, the guest dies, or `look` fails.
+    /// Fails on timeout, if the VM dies, or if `look` fails.
     pub(crate) fn wait<T>(
         &mut self,
         what: &str,
@@ -221,7 +223,7 @@ impl Guest {
         }
     }
 
-    /// What it wrote to its console since it was switched on.
+    /// Returns the console output since the VM was powered on.
     #[must_use]
     pub(crate) fn console(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.console_file()).unwrap_or_default()).replace('\r', "")
@@ -231,18 +233,19 @@ impl Guest {
         self.dir.join("console.log")
     }
 
-    /// Runs a line of shell in it, as root; gives what it printed.
+    /// Runs a shell command in the VM as root and returns its stdout.
     ///
     /// # Errors
-    /// It fails, or the guest does not answer.
+    /// Fails if the command fails or the VM is unreachable.
     pub(crate) fn sh(&self, line: &str) -> anyhow::Result<String> {
         self.sh_with(line, "")
     }
 
-    /// As [`Self::sh`], with something on its standard input: for what must be on no command line.
+    /// Runs a shell command like [`Self::sh`], with `input` on its stdin. Use it for secrets, which must not be on a
+    /// command line.
     ///
     /// # Errors
-    /// As [`Self::sh`].
+    /// Fails if the command fails or the VM is unreachable.
     pub(crate) fn sh_with(&self, line: &str, input: &str) -> anyhow::Result<String> {
         let output = self.ssh(line, input)?;
         let said = String::from_utf8_lossy(&output.stderr);
@@ -256,15 +259,16 @@ impl Guest {
         Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     }
 
-    /// Runs a line of shell in it, whatever comes of it.
+    /// Runs a shell command in the VM and returns its output, whatever the exit status.
     ///
     /// # Errors
-    /// ssh cannot be started.
+    /// Fails if ssh cannot be started.
     pub(crate) fn ssh(&self, line: &str, input: &str) -> anyhow::Result<Output> {
         let begun = Instant::now();
         loop {
             let output = self.ssh_once(line, input)?;
-            // A loaded guest does not even greet in time: the line was not begun.
+            // A loaded VM may time out during the banner exchange. The command has not started then, so retrying is
+            // safe.
             let is_late =
                 String::from_utf8_lossy(&output.stderr).contains("timed out during banner exchange");
             if !is_late || begun.elapsed() > PATIENCE {
@@ -275,26 +279,25 @@ impl Guest {
 
     fn ssh_once(&self, line: &str, input: &str) -> anyhow::Result<Output> {
         let mut child = self.start(line)?;
-        // A command that does not read it may have ended already.
+        // A command that does not read its stdin may have exited already.
         let _ = child.stdin.take().context("a pipe")?.write_all(input.as_bytes());
         Ok(child.wait_with_output()?)
     }
 
-    /// Starts a line of shell in it, with pipes to and from it.
+    /// Starts a shell command in the VM, with piped stdin, stdout and stderr.
     ///
     /// # Errors
-    /// ssh cannot be started.
+    /// Fails if ssh cannot be started.
     pub(crate) fn start(&self, line: &str) -> anyhow::Result<Child> {
         let mut ssh = self.ssh_command();
         ssh.arg(line).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         ssh.spawn().context("failed to start ssh")
     }
 
-    /// Lets a port of this machine's loopback lead to the same one of the guest's, for as long as what is returned
-    /// lives.
+    /// Forwards a local loopback port to the same port in the VM, until the returned value is dropped.
     ///
     /// # Errors
-    /// ssh cannot be started.
+    /// Fails if ssh cannot be started.
     pub(crate) fn forward(&self, port: u16) -> anyhow::Result<Tunnel> {
         let mut ssh = self.ssh_command();
         ssh.args(["-N", "-L", &format!("127.0.0.1:{port}:127.0.0.1:{port}")]);
@@ -320,23 +323,23 @@ impl Guest {
                 "LogLevel=ERROR",
             ])
             .args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=60", "-o", "ServerAliveInterval=60"])
-            // The one that it prefers costs more than most commands.
+            // The default key exchange takes longer than most of the remote commands.
             .args(["-o", "KexAlgorithms=curve25519-sha256"])
             .arg(format!("root@{}", self.ip()));
         command
     }
 
-    /// Its /health, asked from outside; `None` while nobody answers.
+    /// Fetches `/health` from outside the VM. Returns `None` if the agent does not respond.
     #[must_use]
     pub(crate) fn health(&self) -> Option<Value> {
         let answer = http::get(SocketAddr::new(self.ip().into(), 8223), "/health").ok()?;
         serde_json::from_str(&answer.body).ok()
     }
 
-    /// Waits until its /health, asked from outside, satisfies `condition`.
+    /// Waits until `/health`, fetched from outside the VM, satisfies `condition`.
     ///
     /// # Errors
-    /// It never does; the error shows the last one.
+    /// Fails on timeout or if the VM dies. The error includes the last report.
     pub(crate) fn until_health(
         &mut self,
         what: &str,
@@ -352,16 +355,17 @@ impl Guest {
         })
     }
 
-    /// Waits until its /health passes.
+    /// Waits until `/health` passes and the node is ready.
     ///
     /// # Errors
-    /// It never does.
+    /// Fails on timeout or if the VM dies.
     pub(crate) fn healthy(&mut self) -> anyhow::Result<Value> {
         let what = format!("{} is healthy", self.name());
         self.until_health(&what, |health| health["status"] == "pass" && health["step"] == "ready")
     }
 
-    /// What its agent wrote last, and what it runs; of one that does not answer, the end of its console.
+    /// Returns the agent's last log lines and the process list, or the end of the console output if the VM is
+    /// unreachable.
     #[must_use]
     pub(crate) fn last_words(&self) -> String {
         let line =
@@ -379,7 +383,7 @@ impl Guest {
         said.trim_end().replace('\n', "\n        ")
     }
 
-    /// Saves its console, and its journal if it still answers.
+    /// Saves the console output to `dir`, and also the journal and cloud-init's log if the VM still responds.
     pub(super) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
         let file = |what: &str| dir.join(format!("{}-{what}", self.name()));
         fs::write(file("console.log"), self.console())?;
@@ -395,7 +399,7 @@ impl Guest {
     }
 }
 
-/// A port forwarded; dropped, it is so no longer.
+/// An ssh port forward, which is closed on drop.
 #[derive(Debug)]
 pub(crate) struct Tunnel(Child);
 

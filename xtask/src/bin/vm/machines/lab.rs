@@ -1,4 +1,4 @@
-//! The lab: a bridge, the StorageBox and whoever is on it, all in namespaces that are this process's own.
+//! The VM lab: a bridge, the Storage Box and the VMs, all in this process's private namespaces.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -10,25 +10,26 @@ use super::guest::Host;
 use super::storage_box::StorageBox;
 use super::{Guest, run};
 
-/// The host's side of the bridge, where the StorageBox listens; the image's /etc/hosts calls it box.test.
+/// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
 pub(crate) const BOX: &str = "fd77::1";
 
-/// A bridge with a StorageBox.
+/// A bridge with a Storage Box.
 #[derive(Debug)]
 pub(crate) struct Lab {
     dir: PathBuf,
     image: PathBuf,
     kept: PathBuf,
-    /// The StorageBox.
+    /// The Storage Box.
     pub(crate) storage: StorageBox,
 }
 
 impl Lab {
-    /// A lab in the directory `dir`, which must be a file system of this process's own; guests start from `image`,
-    /// and what is worth keeping goes to `kept`.
+    /// Creates a lab in `dir`, which must be a file system private to this process. VMs boot from `image`, and saved
+    /// logs go to `kept`.
     ///
     /// # Errors
-    /// This process is in the machine's own namespaces; something cannot be made or started.
+    /// Fails if this process is not in a private network namespace, or if the bridge or the Storage Box cannot be set
+    /// up.
     pub(crate) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
         let links = fs::read_dir("/sys/class/net").map_or(0, Iterator::count);
         let own = run("ip", &["-o", "link"])?.lines().count() <= 1;
@@ -41,29 +42,29 @@ impl Lab {
         Ok(Self { dir: dir.to_owned(), image: image.to_owned(), kept: kept.to_owned(), storage })
     }
 
-    /// Where the image lies, and with it the certificate of the StorageBox and the key of every guest.
+    /// Returns the image directory, which also holds the Storage Box's certificate and the ssh key for all VMs.
     #[must_use]
     pub(crate) fn image(&self) -> &Path {
         &self.image
     }
 
-    /// Guest `n`, switched off, with a fresh disk and this user-data.
+    /// Creates VM `n`, powered off, with a fresh disk and this user data.
     ///
     /// # Errors
-    /// Its network or its seed cannot be made.
+    /// Fails if its network device or seed ISO cannot be created.
     pub(crate) fn guest(&self, n: u8, user_data: &str) -> anyhow::Result<Guest> {
         let ip = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(n));
         self.guest_as(n, Host { name: format!("vm{n}"), ip, prefix: 64 }, user_data)
     }
 
-    /// The same, but for its name and address.
+    /// Creates VM `n` like [`Self::guest`], with the name and address in `host`.
     ///
     /// # Errors
-    /// As [`Self::guest`].
+    /// Fails if its network device or seed ISO cannot be created.
     pub(crate) fn guest_as(&self, n: u8, host: Host, user_data: &str) -> anyhow::Result<Guest> {
         let tap = format!("tap{n}");
         if !Path::new("/sys/class/net").join(&tap).exists() {
-            // Of an earlier guest: taken again.
+            // This fails if a previous VM left the tap device, which is then reused.
             let _ = run("ip", &["tuntap", "add", &tap, "mode", "tap"]);
             run("ip", &["link", "set", &tap, "master", "br0", "up"])?;
         }
@@ -73,10 +74,11 @@ impl Lab {
         Guest::new(n, host, &dir, &self.image, user_data)
     }
 
-    /// Saves the consoles and journals of `guests` and the logs of the StorageBox, under `name`, and says where.
+    /// Saves the consoles and journals of `guests` and the Storage Box's logs in a directory `name`, and returns its
+    /// path. The journal of an unreachable VM is not available.
     ///
     /// # Errors
-    /// They cannot be written. A guest that does not answer has no journal to give.
+    /// Fails if the files cannot be written.
     pub(crate) fn keep(&self, name: &str, guests: &[&Guest]) -> anyhow::Result<PathBuf> {
         let dir = self.kept.join(name);
         let _ = fs::remove_dir_all(&dir);

@@ -1,4 +1,5 @@
-//! Virtual machines, for what only a whole machine shows: cloud-init, systemd, the kernel's CIFS, a power cut.
+//! Virtual machines, for behaviour that needs a full system: cloud-init, systemd, the kernel's CIFS client and power
+//! cuts.
 //!
 //! ```text
 //!   this process, in namespaces of its own (tools/vm.sh): network, mounts, processes
@@ -7,8 +8,8 @@
 //!      └─ tap2 ───── guest 2, fd77::12
 //! ```
 //!
-//! The namespaces end with this process, however it ends, and everything in them with them: guests, servers,
-//! bridge, and the file system in memory on which all of it lies. Nothing is left but what [`Lab::keep`] saved.
+//! The namespaces are destroyed whenever this process exits, along with the VMs, the servers, the bridge and the
+//! in-memory file system that holds their files. Only the files saved by [`Lab::keep`] remain.
 
 mod alarm;
 pub(crate) mod guest;
@@ -22,10 +23,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-/// Runs `program`, and gives what it printed.
+/// Runs `program` and returns its stdout.
 ///
 /// # Errors
-/// It cannot be started, or fails: with what it said.
+/// Fails if the command cannot be started or does not succeed. The error includes its stderr.
 pub(crate) fn run(program: &str, args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(program)
         .args(args)

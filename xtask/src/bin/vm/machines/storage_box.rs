@@ -1,8 +1,7 @@
-//! A StorageBox: one directory on a small file system of its own, shown by Samba and by Apache's WebDAV.
+//! A simulated Storage Box: one directory on a small tmpfs, served by Samba and by Apache's WebDAV.
 //!
-//! Both serve as the same user, like the real one does, and ask for the same name and password. Accounts beside the main one
-//! open the directory of the forests alone. What can happen to a real one can be done to it: dead, silent, full, read-only,
-//! another password.
+//! Like the real one, both servers access files as the same user and accept the same credentials. Sub-accounts see only
+//! the forests' directory. Scenarios can make it crash, drop packets, fill up, become read-only or change its password.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -18,22 +17,22 @@ use super::lab::BOX;
 use super::run;
 use forest_tests::wait::until;
 
-/// The user of both doors.
+/// The main account's user name, for both SMB and WebDAV.
 pub(crate) const USER: &str = "u12345";
-/// Its password, unlike anything else that is written anywhere.
+/// The main account's password. It is distinctive, so that leaks can be found.
 pub(crate) const PASSWORD: &str = "Zq7'\"$x #: battery";
-/// A part of it that no quoting changes: what a search for it looks for.
+/// A part of the password that no quoting changes. Leak scans search for it.
 pub(crate) const NEEDLE: &str = "#: battery";
-/// The account that owns the files, as Samba and Apache see it.
+/// The system user that owns the files, for both Samba and Apache.
 const OWNER: &str = "www-data";
-/// So many accounts may there be beside the main one, called after it with `-sub1` and so on.
+/// Maximum number of sub-accounts. Their names are the main account's plus `-sub1`, `-sub2` and so on.
 const ACCOUNTS: u32 = 40;
-/// Where they find the directory of the forests by WebDAV.
+/// The WebDAV host and port at which sub-accounts reach the forests' directory.
 pub(crate) const ACCOUNTS_HOST: &str = "box.test:8443";
-/// Room on the share, in MB: for the programs and a registry.
+/// Size of the share in MB, enough for the binaries and a registry.
 const ROOM: u32 = 192;
 
-/// Who may come in beside the main account.
+/// A handle for managing the sub-accounts.
 #[derive(Debug, Clone)]
 pub(crate) struct Accounts {
     dir: PathBuf,
@@ -41,12 +40,12 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    /// An account has this password from now on, or is no more; who is inside stays.
+    /// Sets a sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions stay open.
     ///
     /// # Errors
-    /// Samba's or Apache's tools refuse it.
+    /// Fails if `smbpasswd` or `htpasswd` fails.
     pub(crate) fn change(&self, username: &str, password: Option<&str>) -> anyhow::Result<()> {
-        // The provider makes the directory that an account opens.
+        // The real provider creates a sub-account's home directory.
         let home = self.dir.join("share/morpheus");
         fs::create_dir_all(&home)?;
         run("chown", &[&format!("{OWNER}:"), &home.to_string_lossy()])?;
@@ -69,7 +68,7 @@ impl Accounts {
     }
 }
 
-/// The StorageBox. Dropped, its servers end.
+/// The simulated Storage Box. Its servers are killed on drop.
 #[derive(Debug)]
 pub(crate) struct StorageBox {
     dir: PathBuf,
@@ -95,24 +94,24 @@ impl StorageBox {
         Ok(this)
     }
 
-    /// Who may come in beside the main account.
+    /// Returns a handle for managing the sub-accounts.
     ///
     /// # Errors
-    /// Samba's configuration cannot be written.
+    /// Fails if Samba's configuration cannot be written.
     pub(crate) fn accounts(&self) -> anyhow::Result<Accounts> {
         Ok(Accounts { dir: self.dir.clone(), samba_config: self.samba_config(false)? })
     }
 
-    /// The directory which a forest mounts, and which the laptop sees as /morpheus.
+    /// Returns the directory that nodes mount, which the CLI sees as `/morpheus`.
     #[must_use]
     pub(crate) fn forest(&self) -> PathBuf {
         self.dir.join("share/morpheus")
     }
 
-    /// As new: nothing on it, writable, with the first password, reachable.
+    /// Resets the Storage Box: empty, writable, reachable and with the original password.
     ///
     /// # Errors
-    /// Something of it does not work.
+    /// Fails if any of these steps fails.
     pub(crate) fn renew(&mut self) -> anyhow::Result<()> {
         self.reachable(true)?;
         self.empty()?;
@@ -131,10 +130,10 @@ impl StorageBox {
         self.hand_over()
     }
 
-    /// Puts a file below the forest's directory.
+    /// Writes the file `name` in the forest's directory.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn put(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let path = self.forest().join(name);
         fs::write(&path, content).with_context(|| format!("failed to write {}", path.display()))?;
@@ -146,29 +145,29 @@ impl StorageBox {
         run("chown", &["-R", &format!("{OWNER}:"), &share.to_string_lossy()]).map(drop)
     }
 
-    /// Both doors ask for this password from now on; who is inside stays until Samba is killed.
+    /// Sets the password for both SMB and WebDAV. Existing sessions stay open until Samba is killed.
     ///
     /// # Errors
-    /// Samba's or Apache's tools refuse it.
+    /// Fails if `smbpasswd` or `htpasswd` fails.
     pub(crate) fn password(&self, password: &str) -> anyhow::Result<()> {
         self.samba_password(password)?;
         let users = self.dir.join("apache/users");
         piped("htpasswd", &["-ciB", &users.to_string_lossy(), USER], password)
     }
 
-    /// Samba alone asks for this password from now on.
+    /// Sets the password for SMB only.
     ///
     /// # Errors
-    /// Samba's tools refuse it.
+    /// Fails if `smbpasswd` fails.
     pub(crate) fn samba_password(&self, password: &str) -> anyhow::Result<()> {
         let config = self.samba_config(false)?;
         piped("smbpasswd", &["-c", &config, "-s", "-a", OWNER], &format!("{password}\n{password}\n"))
     }
 
-    /// Starts Samba; `read_only`: nobody may write.
+    /// Starts Samba. With `read_only`, it rejects all writes.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if Samba cannot be started.
     pub(crate) fn start_samba(&mut self, read_only: bool) -> anyhow::Result<()> {
         let config = self.samba_config(read_only)?;
         let log = self.dir.join("samba/out.log");
@@ -177,33 +176,33 @@ impl StorageBox {
         Ok(())
     }
 
-    /// Kills Samba and all its connections with signal 9.
+    /// Kills Samba and all its connections with SIGKILL.
     pub(crate) fn kill_samba(&mut self) {
         end(&mut self.samba);
     }
 
-    /// Lets packets to port 445 through, or drops them in silence.
+    /// Accepts or silently drops packets to port 445.
     ///
     /// # Errors
-    /// What nft says.
+    /// Fails if `nft` fails.
     pub(crate) fn reachable(&self, reachable: bool) -> anyhow::Result<()> {
         run("nft", &["add", "table", "inet", "box"])?;
         run("nft", &["delete", "table", "inet", "box"])?;
         if reachable { Ok(()) } else { drop_packets("tcp dport 445") }
     }
 
-    /// Drops packets to port 445 that come from `guest`, until [`Self::reachable`] says otherwise.
+    /// Drops packets from `guest` to port 445, until [`Self::reachable`] resets the rules.
     ///
     /// # Errors
-    /// What nft says.
+    /// Fails if `nft` fails.
     pub(crate) fn unreachable_from(&self, guest: Ipv6Addr) -> anyhow::Result<()> {
         drop_packets(&format!("ip6 saddr {guest} tcp dport 445"))
     }
 
-    /// Replaces a file of the forest's directory in one step, as its other door would.
+    /// Atomically replaces a file in the forest's directory, as a WebDAV client would.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let (new, path) = (self.forest().join("replacement"), self.forest().join(name));
         fs::write(&new, content).with_context(|| format!("failed to write {}", new.display()))?;
@@ -211,10 +210,10 @@ impl StorageBox {
         fs::rename(&new, &path).with_context(|| format!("failed to replace {}", path.display()))
     }
 
-    /// Fills the share to its last byte; what is there already can be filled up.
+    /// Fills the share completely. It can be called again to fill space that was freed.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// Fails if the filler file cannot be created.
     pub(crate) fn fill(&self) -> anyhow::Result<()> {
         let mut file = File::options().create(true).append(true).open(self.filling())?;
         let block = vec![0; 1 << 16];
@@ -222,19 +221,19 @@ impl StorageBox {
         self.hand_over()
     }
 
-    /// Makes room for `bytes` on a share that was filled.
+    /// Frees `bytes` on a share that was filled.
     ///
     /// # Errors
-    /// It was not.
+    /// Fails if the share was not filled.
     pub(crate) fn room(&self, bytes: u64) -> anyhow::Result<()> {
         let file = File::options().write(true).open(self.filling())?;
         Ok(file.set_len(file.metadata()?.len().saturating_sub(bytes))?)
     }
 
-    /// Makes room again.
+    /// Frees all the space that was filled.
     ///
     /// # Errors
-    /// The file that filled it cannot be removed.
+    /// Fails if the filler file cannot be removed.
     pub(crate) fn free(&self) -> anyhow::Result<()> {
         Ok(fs::remove_file(self.filling())?)
     }
@@ -245,7 +244,7 @@ impl StorageBox {
 
     pub(super) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
         for log in ["samba/log.smbd", "apache/error.log", "apache/access.log"] {
-            // One that was never written is not missed.
+            // A log that was never written is skipped.
             let _ = fs::copy(self.dir.join(log), dir.join(log.replace('/', "-")));
         }
         let _ = fs::copy(self.forest().join("registry.json"), dir.join("registry.json"));
@@ -327,7 +326,8 @@ impl Drop for StorageBox {
     }
 }
 
-/// Samba asks the system for whoever logs in: this process's own mounts show one with the accounts' names.
+/// Adds the sub-accounts to `/etc/passwd` in this process's mount namespace, because Samba requires a system user for
+/// each login.
 fn known_to_the_system(dir: &Path) -> anyhow::Result<()> {
     let mut text = fs::read_to_string("/etc/passwd")?;
     for n in 1..=ACCOUNTS {
@@ -344,7 +344,7 @@ fn drop_packets(which: &str) -> anyhow::Result<()> {
     run("nft", &[&rules]).map(drop)
 }
 
-/// A server in a process group of its own, its output in `log`.
+/// Starts a server in its own process group, with its output appended to `log`.
 fn serve(program: &str, args: &[&str], log: &Path) -> anyhow::Result<Child> {
     let out = File::options().create(true).append(true).open(log)?;
     Command::new(program)

@@ -2,7 +2,7 @@
 //! module does not know which programs they are.
 //!
 //! ```text
-//!   SupervisorHandle ──► driver (one task a child) ──► machine: decides, pure
+//!   SupervisorHandle ──► driver (one task per child) ──► machine: pure decisions
 //!                          │        │       │
 //!                       spawner   pidfd    log
 //!                     (one thread)      (one thread)

@@ -3,8 +3,8 @@
 //! ```text
 //!   registry ─┐
 //!   secrets ──┤
-//!   store ────┼──► machine: decides, pure ──► steps `witness` and `engine`
-//!   marker ───┤          (may the engine start? who keeps the witness?)
+//!   store ────┼──► machine: pure decisions ──► steps `witness` and `engine`
+//!   marker ───┤          (may the engine start? which node runs the witness?)
 //!   view ─────┘
 //! ```
 //!

@@ -4,18 +4,46 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use forest_core::reason::Reason;
 use serde_json::json;
 
 use super::CommandResult;
 use super::output::{print, print_json};
+use crate::fault::Fault;
 use crate::state::format;
 
 pub(super) fn run(state_dir: &Path, json: bool) -> CommandResult {
     super::require_readable_state(state_dir)?;
+    let exists = state_dir.exists();
+    if exists && !state_dir.is_dir() {
+        let message = format!(
+            "{} is not a directory; pass the state directory, or a configuration file with --config FILE",
+            state_dir.display()
+        );
+        return Err(Fault::new(Reason::StateDir, message).into());
+    }
     if json {
         print_json(&json!({"format_version": format::VERSION, "error": null}));
-    } else {
+    } else if exists {
         print(&format!("this forest-agent can read the state in {}", state_dir.display()));
+    } else {
+        // This is a success because a first installation runs the check before any state exists.
+        print(&format!("there is no state in {}: the directory does not exist", state_dir.display()));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_directory_is_accepted_but_a_regular_file_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.yaml");
+        assert!(run(&path, false).is_ok());
+
+        std::fs::write(&path, "").unwrap();
+        assert!(run(&path, false).is_err_and(|failure| failure.reason == Reason::StateDir));
+    }
 }

@@ -1,12 +1,12 @@
 //! The reconcile loop of a node, as a pure state machine.
 //!
 //! ```text
-//!              PassDue                       Looked: stands
-//!    resting ───────────► looking at a step ───────────────► the next step … ► resting
-//!                              │ Looked: differs, and its time has come
-//!                              ▼
-//!                         Act(step) in the background; the pass goes on, and whatever
-//!                         needs this step is held. Acted ► another pass
+//!            PassDue                    Looked: in sync
+//!    idle ───────────► checking a step ─────────────────► the next step … ► idle
+//!                             │ Looked: drifted, and the step is due
+//!                             ▼
+//!                        Act(step) in the background; the pass continues, and steps that
+//!                        depend on this one wait. Acted ► another pass
 //! ```
 //!
 //! The loop is level-triggered: every pass checks every step again, regardless of earlier results. This module never

@@ -1,9 +1,9 @@
 //! The node's host firewall, which restricts access to the forest's ports on this machine.
 //!
 //! ```text
-//! settings, registry ──► policy ──► table   (nftables, one table of our own)
-//!                          │   └──► ufw     (its own rules with our comment, where ufw is active)
-//!                          └──────► blocker (do the rules of others drop what ours let in?)
+//! settings, registry ──► policy ──► table   (the agent's own nftables table)
+//!                          │   └──► ufw     (ufw rules with the agent's comment, if ufw is active)
+//!                          └──────► blocker (detects other rules that drop traffic that the agent allows)
 //! ```
 //!
 //! The modules in the diagram are pure. [`keeper`] compares and applies the rules, and only [`tools`] runs commands.

@@ -5,7 +5,7 @@
 //! ```text
 //!   clients ──► listen.client ──► port ──► carry ──► NimsForest's port
 //!                                  ▲
-//!      the driver's snapshots ─────┘   (which process, and where it takes clients)
+//!      reconciler snapshots ───────┘   (the current process and its client address)
 //! ```
 //!
 //! The proxy runs on its own thread, so that heavy traffic cannot delay the agent. It listens only while NimsForest

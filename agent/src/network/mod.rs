@@ -1,9 +1,9 @@
 //! Discovers the host's interfaces and addresses, and selects the address that the node advertises to its peers.
 //!
 //! ```text
-//! kernel (netlink) ──► Network ──► nature: what kind of interface is this?
-//!                                    └──► choice: which address is best, and why ──► home: it is kept while it stands
-//!                                    └──► senders: from which addresses may packets to the peers come?
+//! kernel (netlink) ──► Network ──► nature: classifies each interface
+//!                                    └──► choice: selects the best address ──► home: keeps it while it exists
+//!                                    └──► senders: lists the possible source addresses of packets to peers
 //! ```
 //!
 //! Only [`kernel`] queries the system. The other modules are pure.

@@ -1,8 +1,8 @@
 //! The leader lease, which determines the node that may run NimsForest. It is stored in a stream that the agents share.
 //!
 //! ```text
-//!   the holder    renews every 2 s ── no answer for 15 s ──► ends its NimsForest
-//!   the others    watch the message ── the same for 20 s ──► one of them takes the claim, the next term
+//!   the holder    renews every 2 s ── no response for 15 s ──► stops its NimsForest
+//!   other nodes   watch the message ── unchanged for 20 s ──► one of them acquires the lease, with the next term
 //! ```
 //!
 //! Every write states the sequence number that it expects to follow, so only one of several competing nodes succeeds.

@@ -1,9 +1,9 @@
 //! Chooses this node's next action, so that NimsForest runs on exactly one node of the forest. This module does no I/O.
 //!
 //! ```text
-//!  stands by ──► takes the claim ──► makes ready: sweeps, moves leaders, … ──► starts NimsForest ──► tends to it
-//!      ▲                                   ▲                                        │
-//!      └── gives the claim up ◄────────────┴──── NimsForest has ended, or is to ◄───┘
+//!  standby ──► acquire the lease ──► prepare: clean up, move leaders, … ──► start NimsForest ──► supervise it
+//!      ▲                                ▲                                          │
+//!      └── release the lease ◄──────────┴──── NimsForest exited or must stop ◄─────┘
 //! ```
 //!
 //! The rules prevent the conditions under which NimsForest crashes or loses messages:

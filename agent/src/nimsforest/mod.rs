@@ -1,9 +1,9 @@
 //! NimsForest failover: chooses the node that runs NimsForest and prepares its start.
 //!
 //! ```text
-//!   claim: who may ────┐
-//!   streams: what is ──┼──► machine: decides, pure ──► one thing at a time, until NimsForest can start
-//!   the meta group ────┘
+//!   leader lease ──┐
+//!   stream state ──┼──► machine: pure decisions ──► one action at a time, until NimsForest can start
+//!   meta group ────┘
 //! ```
 //!
 //! Every node runs a standby server on its store. On the node that holds the leader lease ([`claim`]), NimsForest

@@ -7,9 +7,9 @@
 //! allowed to mount uses the mount helper ([`request`]).
 //!
 //! ```text
-//!   look ── mountinfo ── probe (statfs, one readdir)      Absent ─┐
-//!                                                         Dead ───┤ (ours alone)
-//!   act ─── look ── password ── resolve ── TCP connect ───────────┴─► detach ── mount(2) ── look
+//!   check ── mountinfo ── probe (statfs, one readdir)      Absent ─┐
+//!                                                          Dead ───┤ (only the agent's own mount)
+//!   apply ── check ── password ── resolve ── TCP connect ──────────┴─► detach ── mount(2) ── check
 //! ```
 
 mod blocking;

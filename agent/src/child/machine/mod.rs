@@ -9,7 +9,7 @@
 //!                  waited  │   └────────────► Backoff ◄────┘
 //!                          └──────────────────────┘ │
 //!                                     want stop     │ want stop
-//!          Stopped ◄─── exited ── Stopping ◄── Running      (TERM, after the grace KILL)
+//!          Stopped ◄─── exited ── Stopping ◄── Running      (SIGTERM, then SIGKILL after the grace period)
 //!                                     │
 //!                                     └ exited, to be replaced ──► Backoff
 //! ```

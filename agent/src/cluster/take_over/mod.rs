@@ -2,9 +2,9 @@
 //! store.
 //!
 //! ```text
-//!   reading:   a server of its own on the store, heard on loopback alone ──► snapshots of all streams, with consumers
-//!   moving:    the store is moved aside whole, and kept ──► the agent founds or joins the group on an empty one
-//!   restoring: each stream from its snapshot, compared with what was noted of it
+//!   reading:   a temporary server opens the store, on loopback only ──► snapshots of all streams, with consumers
+//!   moving:    the whole store is moved aside and kept ──► the agent bootstraps or joins the cluster with an empty store
+//!   restoring: each stream is restored from its snapshot and compared with its recorded state
 //! ```
 //!
 //! A command performs the import, and the daemon never touches a standalone store. Progress is recorded in a journal,

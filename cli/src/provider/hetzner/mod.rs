@@ -4,10 +4,10 @@
 //! completed by running it again:
 //!
 //! ```text
-//!   wish (record, configuration) ──┐
-//!                                  ├─► plan::steps / removal::steps, pure ──► raise / fell: carried out at once
-//!   seen (what the API lists) ─────┘                 ▲                                  │
-//!                                                    └────────── looked at again ◄──────┘
+//!   desired (record, configuration) ──┐
+//!                                     ├─► plan::steps / removal::steps, pure ──► create / destroy, concurrently
+//!   observed (what the API lists) ────┘                 ▲                                  │
+//!                                                       └────────── observed again ◄───────┘
 //! ```
 //!
 //! Every created resource has labels and a name derived from the forest. The API enforces unique names, so neither a

@@ -27,10 +27,10 @@ test: build-tests ## run `cargo test` and the tests with real nats-servers (FILT
 test-system: require-root build-tests ## run the tests that need root and Debian packages, and boot one virtual machine
 	target/debug/xtask test system $(TEST_OPTIONS)
 
-test-full: require-root build-tests ## run both tiers, the slow scenarios and the regular virtual machine scenarios
+test-full: require-root build-tests ## run both tiers, the slow scenarios and the regular virtual machine scenarios (needs root)
 	target/debug/xtask test full $(TEST_OPTIONS)
 
-vm: require-root build-tests ## run scenarios on virtual machines with cloud-init, systemd and CIFS (VM="NAME..." selects some)
+vm: require-root build-tests ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)
 
 lint: prerequisites ## check formatting and run clippy

@@ -13,7 +13,9 @@ require() {
     elif command -v pacman >/dev/null; then install="pacman -S $5"
     elif command -v apk >/dev/null; then install="apk add $6"
     elif command -v zypper >/dev/null; then install="zypper install $7"
-    else install="your package manager"
+    else
+        echo "error: $2 is missing. Install it with your system's package manager." >&2
+        return 0
     fi
     echo "error: $2 is missing. Install it as root with: $install" >&2
 }

@@ -117,8 +117,7 @@ impl Connect {
             );
             return Err(Failure::new(Reason::NameTaken, message));
         };
-        let text =
-            format!("written: {}\ntry:      nats --context {first} pub hello world", contexts.join(", "));
+        let text = format!("written: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
         Ok(Done::new(json!({"forest_id": name, "contexts": contexts}), text))
     }
 

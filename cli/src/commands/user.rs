@@ -246,7 +246,7 @@ impl Add {
         if user.permissions.limits().is_some() {
             text.push_str(&format!("\ninbox:    {}, which its program has to be told, too", user.inbox()));
         }
-        let warnings = permissions::warnings(&user.permissions);
+        let warnings = self.permissions.warnings(&user.permissions);
         text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
         if !reaches_any(&urls).await {
             text.push_str(&format!(
@@ -255,7 +255,8 @@ impl Add {
             ));
         }
         if let Some(context) = &context {
-            text.push_str(&format!("\ntry:      nats --context {context} pub hello world"));
+            let example = if user.permissions.limits().is_some() { "rtt" } else { "pub hello world" };
+            text.push_str(&format!("\ntry:      nats --context {context} {example}"));
         }
         let json = json!({
             "forest_id": id.as_str(), "user": name.as_str(), "servers": urls, "key_file": seed, "ca_file": ca,

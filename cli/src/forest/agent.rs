@@ -49,7 +49,8 @@ pub async fn check_state(path: &Path, node: &str, state_dir: &Path) -> Result<()
         Err(_) => format!("no answer within {} s", CHECK_STATE_TIMEOUT.as_secs()),
     };
     let message = format!(
-        "{} cannot read the state of {node} ({cause}); nothing was changed: name a forest-agent that reads its format",
+        "{} cannot read the state of {node} ({cause}). Nothing was changed. Pass --agent a version that supports \
+         this node's state format",
         path.display()
     );
     Err(Failure::new(Reason::StateFormat, message))

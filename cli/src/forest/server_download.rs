@@ -1,6 +1,6 @@
 //! Provides a nats-server when none is configured or installed: from the cache, or by offering to download it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::reason::Reason;
@@ -10,7 +10,9 @@ use url::Url;
 use crate::environment::Environment;
 use crate::failure::{Failure, chain};
 use crate::files;
+use crate::forest::engines;
 use crate::nats_release::{self, BASE_URL_VARIABLE, Release, ReleaseError};
+use crate::provider::hetzner::elf;
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read.
@@ -38,7 +40,8 @@ impl ServerDownloader<'_> {
     /// Returns nats-server `version` for Linux on `architecture` (`x86_64` or `aarch64`).
     ///
     /// `not_found` is the result of the caller's own search. Its message says what was found and how to provide a
-    /// server by hand. It becomes the error if the user declines or cannot be asked.
+    /// server by hand. It becomes the error if the user declines or cannot be asked. An unusable cached
+    /// file counts as absent, and the download replaces it.
     ///
     /// # Errors
     /// [`Failure`] without consent, or if the release cannot be downloaded, verified or stored.
@@ -53,7 +56,10 @@ impl ServerDownloader<'_> {
         };
         let path = cache.join(format!("nats-server-{version}-{architecture}"));
         if path.is_file() {
-            return Ok(ObtainedServer::Cached(path));
+            match require_usable(&path, &path.display().to_string(), architecture).await {
+                Ok(()) => return Ok(ObtainedServer::Cached(path)),
+                Err(unusable) => self.ui.tell(&format!("note: ignoring the cached download: {unusable}")),
+            }
         }
         let release = Release::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
             .map_err(|err| download_failure(&err, &not_found))?;
@@ -74,9 +80,39 @@ impl ServerDownloader<'_> {
         progress.end(&label, if downloaded.is_ok() { "checksum verified" } else { "failed" });
         let binary = downloaded.map_err(|err| download_failure(&err, &not_found))?;
         files::make_dir(&cache)?;
-        nats_release::write_executable(&path, &binary).map_err(|err| Failure::state("write", &path, &err))?;
+        // The check may execute the binary, so it needs a file, but not yet under the name that later runs look for.
+        let staging = tempfile::tempdir_in(&cache).map_err(|err| Failure::state("write", &cache, &err))?;
+        let staged = staging.path().join("nats-server");
+        nats_release::write_executable(&staged, &binary)
+            .map_err(|err| Failure::state("write", &staged, &err))?;
+        require_usable(&staged, url.as_str(), architecture).await.map_err(|unusable| {
+            let message = format!(
+                "{unusable}. Nothing was installed. Check the mirror in {BASE_URL_VARIABLE}, if you set one"
+            );
+            Failure::new(unusable.reason, message)
+        })?;
+        std::fs::rename(&staged, &path).map_err(|err| Failure::state("write", &path, &err))?;
         Ok(ObtainedServer::Cached(path))
     }
+}
+
+/// Checks that the file at `path` is a supported nats-server for `architecture`. The error calls it `source`.
+///
+/// A binary that does not run on this machine may still run on the nodes, so it is judged by its contents.
+async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result<(), Failure> {
+    if architecture == std::env::consts::ARCH
+        && let Some(version) = engines::version(path).await
+    {
+        return Ok(version.require_supported(source)?);
+    }
+    let contents = std::fs::read(path).map_err(|err| Failure::state("read", path, &err))?;
+    let matches_architecture =
+        elf::needs(&contents).is_ok_and(|needs| needs.architecture.name() == architecture);
+    if !matches_architecture || !elf::is_complete(&contents) {
+        let message = format!("{source} is truncated or is not a nats-server for Linux on {architecture}");
+        return Err(Failure::new(Reason::DownloadFailed, message));
+    }
+    engines::require_supported_contents(source, &contents)
 }
 
 fn download_failure(err: &ReleaseError, not_found: &Failure) -> Failure {

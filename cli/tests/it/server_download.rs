@@ -12,6 +12,8 @@ use crate::release_server::{
     ReleaseServer, Response, SERVER_BINARY, archive_name, gzip, tar_of, valid_archive,
 };
 
+const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
+
 /// A home directory whose `bin` is the only directory in PATH, and a release server.
 struct Fixture {
     home: Home,
@@ -87,6 +89,30 @@ fn release_is_downloaded_once_and_then_taken_from_the_cache() {
     let request_count = fixture.releases.request_count();
     said(&mut fixture.plant(&["--name", "second"])).exits(0);
     assert_eq!(fixture.releases.request_count(), request_count);
+}
+
+#[test]
+fn unusable_cached_file_is_replaced_by_a_download() {
+    for contents in [OLD_SERVER, b"\x7fELF".as_slice()] {
+        let fixture = Fixture::new();
+        let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
+        let cached = fixture.home.path().join(name);
+        fs::create_dir_all(cached.parent().unwrap()).unwrap();
+        fs::write(&cached, contents).unwrap();
+        fs::set_permissions(&cached, fs::Permissions::from_mode(0o755)).unwrap();
+
+        said(&mut fixture.plant(&["--yes"])).exits(0);
+
+        assert_eq!(fs::read(&cached).unwrap(), SERVER_BINARY);
+    }
+}
+
+#[test]
+fn download_of_an_unsupported_version_is_not_cached() {
+    let fixture = Fixture::new();
+    fixture.releases.publish(&gzip(&tar_of(&[("nats-server", OLD_SERVER)])));
+
+    fixture.assert_download_fails(&mut fixture.plant(&[]), "engine_unsupported", "2.9.10");
 }
 
 #[test]

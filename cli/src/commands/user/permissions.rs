@@ -55,6 +55,15 @@ impl PermissionFlags {
         self.no_respond || !self.respond.is_empty()
     }
 
+    /// Returns the warnings about `result`, the outcome of [`Self::apply`], and about flags that had no effect.
+    pub(super) fn warnings(&self, result: &Permissions) -> Vec<String> {
+        let mut sentences = warnings(result);
+        if !self.respond.is_empty() && result.limits().is_none() {
+            sentences.push("--respond has no effect on an unrestricted user; to limit it, add --publish SUBJECT or --no-publish".to_owned());
+        }
+        sentences
+    }
+
     /// Returns the permissions that result from applying the flags to `current`, which is `None` for a new user.
     ///
     /// # Errors
@@ -112,7 +121,7 @@ fn join_or_none(items: impl Iterator<Item = impl Display>) -> String {
     if items.is_empty() { "(none)".to_owned() } else { items.join(" ") }
 }
 
-/// Returns a sentence for each list of a limited user that allows more than it appears to.
+/// Returns a sentence for each list of a limited user that allows more or less than it appears to.
 ///
 /// The reasons are in docs/security.md, "Limits of user permissions".
 pub(super) fn warnings(permissions: &Permissions) -> Vec<String> {
@@ -126,6 +135,10 @@ pub(super) fn warnings(permissions: &Permissions) -> Vec<String> {
     if let Some(subject) = find_by_first_token(&lists.subscribe, &["_INBOX", "*", ">"]) {
         warnings
             .push(format!("subscribing to `{subject}` may let this user read the replies to other clients"));
+    }
+    if !lists.respond.is_empty() && lists.subscribe.is_empty() {
+        warnings
+            .push("this user may respond but cannot receive a request; add --subscribe SUBJECT".to_owned());
     }
     warnings
 }

@@ -169,6 +169,13 @@ fn warnings_cover_the_jetstream_api_and_shared_inboxes() {
 }
 
 #[test]
+fn ineffective_respond_flag_causes_a_warning() {
+    let flags = parse_add("--respond").unwrap().permissions;
+    assert!(flags.warnings(&Permissions::Unrestricted).concat().contains("no effect"));
+    assert!(flags.warnings(&flags.apply(None).unwrap()).concat().contains("cannot receive a request"));
+}
+
+#[test]
 fn show_prints_the_key_and_the_permissions() {
     let key = new_key();
     let secrets =

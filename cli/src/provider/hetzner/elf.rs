@@ -4,7 +4,7 @@ use std::fmt;
 
 use object::Endianness;
 use object::elf::{EM_AARCH64, EM_X86_64, ET_DYN, ET_EXEC, FileHeader64};
-use object::read::elf::{FileHeader as _, SectionHeader as _};
+use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _};
 
 /// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +107,14 @@ pub fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
         }
     }
     Ok(Needs { architecture, glibc })
+}
+
+/// Returns whether `bytes` is an ELF file that contains all of its segments, which a truncated executable does not.
+pub(crate) fn is_complete(bytes: &[u8]) -> bool {
+    let Ok(header) = FileHeader64::<Endianness>::parse(bytes) else { return false };
+    let Ok(endian) = header.endian() else { return false };
+    let Ok(segments) = header.program_headers(endian, bytes) else { return false };
+    segments.iter().all(|segment| segment.data(endian, bytes).is_ok())
 }
 
 /// Parses a symbol version such as `GLIBC_2.34` or `GLIBC_2.2.5`. The patch number is ignored.

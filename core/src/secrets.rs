@@ -100,9 +100,6 @@ pub struct Record {
     pub joining: Vec<Turn>,
     /// The node that is leaving permanently. Only one node leaves at a time.
     pub leaving: Option<Leaving>,
-    /// The name of a witness that replaces a dead server, and may therefore start on an empty store without a meta
-    /// leader.
-    pub stand_in: Option<String>,
     /// The credentials for routes.
     pub route: Credentials,
     /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
@@ -334,10 +331,6 @@ fn read(text: &Map<String, Value>) -> Result<Record, Corrupt> {
         leaving: match text.get("leaving") {
             None | Some(Value::Null) => None,
             Some(leaving) => Some(Leaving::read(leaving)?),
-        },
-        stand_in: match text.get("stand_in") {
-            None | Some(Value::Null) => None,
-            name => Some(word(name, "stand_in")?),
         },
         route: credentials(text.get("route"), "route")?,
         authority: read_authority(text.get("authority"), "authority")?,

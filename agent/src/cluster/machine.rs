@@ -363,7 +363,6 @@ fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Witness
         EnginePlan::Wait(wait @ (Wait::Standalone | Wait::OtherFounding)) => WitnessPlan::Wait(wait.clone()),
         _ if inputs.witness.stored
             || founds(inputs, record)
-            || (inputs.fresh && record.stand_in.as_ref() == Some(&duty.name))
             || (inputs.fresh && leader && at_it.is_none()) =>
         {
             WitnessPlan::Run(duty)

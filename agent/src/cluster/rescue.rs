@@ -23,25 +23,9 @@ const ELECTION: Duration = Duration::from_secs(30);
 /// on a busy machine.
 const VACANCY: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(300);
-
-/// The method by which the quorum was restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rescued {
-    /// A rescue request made the server continue with a smaller quorum.
-    ByOrder,
-    /// An empty replacement server took the name of a dead one.
-    ByStandIn,
-}
-
-impl Rescued {
-    /// Returns the name used in `--json` output.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::ByOrder => "order",
-            Self::ByStandIn => "stand_in",
-        }
-    }
-}
+/// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account sent
+/// it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
+const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
 async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
     if settings.engine.kind == EngineKind::Nimsforest {
@@ -94,25 +78,34 @@ async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
-/// Sends a rescue request that lets the local server continue alone. Returns `None` if the server is too old to support
-/// it.
+/// Sends a rescue request that lets the local server continue alone, and waits for a meta leader.
 ///
 /// # Errors
-/// Fails if the server refuses or no leader is elected in time.
-pub async fn by_order(settings: &Settings, record: &Record) -> Result<Option<Rescued>, Fault> {
+/// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
+pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), Fault> {
     let api = api(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
     let failed = |why: String| Fault::new(Reason::QuorumLost, format!("{subject}: {why}"));
     let asked = api.heard(subject, json!({"quorum_needed": 1}).to_string().into(), ASK).await;
-    // On an old server the request has no responders or times out.
-    let Some(reply) = asked.map_err(|err| failed(err.why))? else { return Ok(None) };
+    let unsupported = || {
+        let message =
+            "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
+        Fault::new(Reason::QuorumLost, message).advise(
+            "bring one of the other nodes back, or replace the file at engine.binary with a newer nats-server, restart the \
+             agent with `systemctl restart forest-agent` and run this command again",
+        )
+    };
+    let Some(reply) = asked.map_err(|err| failed(err.why))? else { return Err(unsupported()) };
     if let Some(error) = reply.get("error").filter(|error| !error.is_null()) {
+        if error["err_code"] == NOT_ENABLED_FOR_ACCOUNT {
+            return Err(unsupported());
+        }
         return Err(failed(error.get("description").and_then(Value::as_str).unwrap_or("refused").to_owned()));
     }
     let until = Instant::now() + ELECTION;
     while Instant::now() < until {
         if sys::group(&api, ASK).await.map_err(|err| fault(&err))?.is_some() {
-            return Ok(Some(Rescued::ByOrder));
+            return Ok(());
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -16,10 +16,10 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::output::{explain, print, print_json};
+use super::output::{print, print_json};
 use super::{CommandResult, Environment, Failure, block_on, register, status};
 use crate::cli::Common;
-use crate::cluster::rescue::{self, Rescued};
+use crate::cluster::rescue;
 use crate::fault::Fault;
 use crate::files::own_dir;
 use crate::health::client;
@@ -75,7 +75,7 @@ struct Forget<'a> {
 #[derive(Default)]
 struct Told {
     already: bool,
-    rescued: Option<Rescued>,
+    rescued: bool,
     lowered: BTreeSet<String>,
     leaderless: Vec<String>,
 }
@@ -84,7 +84,7 @@ impl Told {
     fn json(&self, settings: &Settings, node: &NodeId) -> Value {
         json!({
             "forest_id": settings.forest.as_str(), "node_id": node.as_str(), "status": "forgotten",
-            "rescued": self.rescued.map(Rescued::as_str), "lowered": self.lowered, "leaderless": self.leaderless, "error": null,
+            "rescued": self.rescued, "lowered": self.lowered, "leaderless": self.leaderless, "error": null,
         })
     }
 
@@ -93,12 +93,12 @@ impl Told {
         if self.already {
             return format!("{node} is out of forest {forest} already");
         }
-        let rescued = self.rescued.map_or("", |_| "the quorum is back; ");
+        let rescued = if self.rescued { "the quorum is back; " } else { "" };
         let leaderless = match &self.leaderless[..] {
             [] => String::new(),
             streams => format!(
-                "\nstreams without a leader: {}. Their only copy was there; or there are others that were too few to go on \
-                 (an old nats-server does not mend that), whose files are untouched",
+                "\nstreams without a leader: {}. Their only replica was on that node, or too few replicas remain to elect a \
+                 leader. The files of the remaining replicas are unchanged",
                 streams.join(", ")
             ),
         };
@@ -135,12 +135,13 @@ impl Forget<'_> {
             };
             return Err(Fault::new(Reason::QuorumLost, message).advise(advice).into());
         }
+        // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
+        let rescued = leader.is_none();
+        if rescued {
+            rescue::restore_quorum(self.settings, &record).await?;
+        }
         let node = self.node.clone();
         self.keeper.update(&dir, move |secrets| Ok(secrets.forget(&node, Timestamp::now()))).await?;
-        let rescued = match leader {
-            Some(_) => None,
-            None => Some(self.bring_back(&dir, &record).await?),
-        };
         let lowered = self.follow(&dir).await?;
         Ok(Told { already: false, rescued, lowered, leaderless: self.leaderless().await })
     }
@@ -209,31 +210,8 @@ impl Forget<'_> {
         varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("the server")
     }
 
-    async fn bring_back(&self, dir: &ShareDir, record: &Record) -> Result<Rescued, Failure> {
-        if let Some(rescued) = rescue::by_order(self.settings, record).await? {
-            return Ok(rescued);
-        }
-        if record.witness.as_ref().is_none_or(|duty| duty.node != self.node.as_str()) {
-            let message = format!(
-                "this nats-server is too old to be rescued without its peers, and {} kept no witness that another could \
-                 stand in for",
-                self.node
-            );
-            let advice = "bring one of the others back, or put a nats-server of 2.15 or newer at engine.binary and restart";
-            return Err(Fault::new(Reason::QuorumLost, message).advise(advice).into());
-        }
-        explain(&format!(
-            "this nats-server knows no rescue: an empty witness stands in for that of {}",
-            self.node
-        ));
-        let (node, heir) = (self.node.clone(), self.settings.node.clone());
-        self.keeper.update(dir, move |secrets| Ok(secrets.stand_in(&node, &heir))).await?;
-        Ok(Rescued::ByStandIn)
-    }
-
     /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
-    /// nodes. Returns the streams that were scaled down. A stream that is scaled down while a standby server replaces
-    /// the dead one no longer needs that server.
+    /// nodes. Returns the streams that were scaled down.
     async fn follow(&self, dir: &ShareDir) -> Result<BTreeSet<String>, Failure> {
         let until = Instant::now() + PATIENCE;
         let (mut lowered, mut open, mut asked) = (BTreeSet::new(), true, Instant::now());

@@ -63,7 +63,8 @@ const RUNTIME: &[&str] = &[
     "witness",
     "witness-credentials",
 ];
-const DATA: &[&str] = &["forest-store", "jetstream", "take-over"];
+/// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
+const DATA: &[&str] = &["forest-store", "jetstream", "ocsp", "take-over"];
 /// Directories that belong to the forest and are removed once they are empty.
 const OWN: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 

@@ -124,9 +124,7 @@ impl Secrets {
         self.leaving(node.as_str())?;
         let record = self.record()?;
         let mut text = self.text.clone();
-        for key in ["leaving", "stand_in"] {
-            text.insert(key.to_owned(), Value::Null);
-        }
+        text.insert("leaving".to_owned(), Value::Null);
         if record.witness.as_ref().is_some_and(|duty| duty.node == node.as_str()) {
             text.insert("witness".to_owned(), Value::Null);
         }
@@ -138,24 +136,6 @@ impl Secrets {
         if turns.len() < record.joining.len() {
             turns::write(&mut text, &turns);
         }
-        Self::of(text).ok()
-    }
-
-    /// Assigns the witness of the dead `node` to a successor under the same server name, to restore the quorum. Returns
-    /// `None` if `node` is not leaving or ran no witness.
-    ///
-    /// A node's own name is never reused in this way. An empty server that is a peer of the existing streams may become
-    /// their leader, which destroys the data on the other replicas (measured on 2.9, not ruled out on newer versions).
-    #[must_use]
-    pub fn stand_in(&self, node: &NodeId, heir: &NodeId) -> Option<Self> {
-        self.leaving(node.as_str())?;
-        let duty = self.record()?.witness.clone().filter(|duty| duty.node == node.as_str())?;
-        let mut text = self.text.clone();
-        text.insert("stand_in".to_owned(), duty.name.as_str().into());
-        text.insert(
-            "witness".to_owned(),
-            duty_json(Some(&Duty { node: heir.to_string(), retiring: false, ..duty })),
-        );
         Self::of(text).ok()
     }
 
@@ -220,21 +200,6 @@ mod tests {
         assert_eq!(taken.discharge_left_witness("w-n2-2"), None);
         let gone = taken.discharge_left_witness("w-n1-1").unwrap();
         assert_eq!(leaving(&gone).unwrap().witness, None);
-    }
-
-    #[test]
-    fn replacement_witness_reuses_the_name_of_the_dead_witness() {
-        let (one, two) = (node("n1"), node("n2"));
-        assert_eq!(founded().stand_in(&one, &two), None, "nobody is dead");
-        let dead = founded().forget(&one, Timestamp::UNIX_EPOCH).unwrap();
-        let back = dead.stand_in(&one, &two).unwrap();
-        let duty = back.record().unwrap().witness.clone().unwrap();
-        assert_eq!((duty.node.as_str(), duty.name.as_str()), ("n2", "w-n1-1"));
-        assert_eq!(back.record().unwrap().stand_in.as_deref(), Some("w-n1-1"));
-        assert_eq!(back.stand_in(&one, &two), None, "it stands in already");
-        assert_eq!(back.left(&one, &two).unwrap().record().unwrap().stand_in, None);
-        let gone = dead.discharge_witness("w-n1-1").unwrap();
-        assert_eq!(gone.stand_in(&one, &two), None, "never under the name of a node");
     }
 
     #[test]

@@ -77,26 +77,6 @@ fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
     assert_eq!(grove.processes(), []);
 }
 
-/// The race that causes this log line cannot be triggered on demand, so the test appends the line itself.
-#[test]
-#[ignore = "slow: make test-full"]
-fn watchdog_restarts_an_engine_that_dropped_a_subscription() {
-    let grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
-    let (engine, publisher) = (grove.engine_pid(), publish(&grove));
-    let line = format!(
-        "[{engine}] 2026/01/02 03:04:05.678901 [ERR] 127.0.0.1:38930 - rid:36 - Unknown account \"$SYS\" for remote \
-         subject \"_R_.MO5Qjm.>\"\n"
-    );
-    let mut log = std::fs::File::options().append(true).open(grove.path("state/log/engine.log")).unwrap();
-    std::io::Write::write_all(&mut log, line.as_bytes()).unwrap();
-    until_another(&grove, engine);
-    assert!(said_hung(&grove));
-    until_more(&publisher, 50);
-    grove.until_pass();
-    all_are_there(&grove, publisher);
-}
-
 #[test]
 #[ignore = "slow: make test-full"]
 fn restart_command_replaces_a_frozen_engine() {

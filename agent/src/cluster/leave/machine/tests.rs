@@ -81,12 +81,6 @@ fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
     assert_eq!(ask("n2", 2, &taken, Some(&left), None), Next::RemovePeer("w-n1-1".to_owned()));
     let out = group("n2", &[both[1], both[3]]);
     assert_eq!(ask("n2", 2, &taken, Some(&out), None), Next::Bury("n1".to_owned()));
-    // A replacement runs under the name of the dead node's witness and must not be removed.
-    let stands_in = dead.stand_in(&"n1".parse().unwrap(), &"n2".parse().unwrap()).unwrap();
-    let three = group("n2", &[("n1", false), ("n2", true), ("w-n1-1", true)]);
-    assert_eq!(ask("n2", 2, &stands_in, Some(&three), None), Next::RemovePeer("n1".to_owned()));
-    let two = group("n2", &[("n2", true), ("w-n1-1", true)]);
-    assert_eq!(ask("n2", 2, &stands_in, Some(&two), None), Next::Bury("n1".to_owned()));
 }
 
 /// Model of a forest with one leaving node. Agents follow the membership and leave plans, and servers vote and get

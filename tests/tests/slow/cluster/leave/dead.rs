@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, make};
-use forest_tests::nats;
 use forest_tests::stored::numbers;
+use forest_tests::{nats, programs};
 
 use crate::common::cluster::Forest;
 use crate::common::streams::config;
@@ -20,15 +20,18 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     rescue_after_the_founder_dies(&nats::server());
 }
 
-/// Servers before 2.15 have no `META.RESCUE`, so the agent starts an empty witness under the dead one's name.
+/// Servers before 2.15 have no `META.RESCUE`.
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_nodes_are_rescued_on_the_oldest_supported_server() {
+fn rescue_is_refused_on_the_oldest_supported_server_and_works_after_an_upgrade() {
     rescue_after_the_founder_dies(&nats::oldest_supported());
 }
 
 fn rescue_after_the_founder_dies(server: &Path) {
-    let mut forest = Forest::grown(server, 2);
+    let dir = tempfile::tempdir().unwrap();
+    let binary = dir.path().join("nats-server");
+    programs::copy(server, &binary);
+    let mut forest = Forest::grown(&binary, 2);
     let record = forest.record();
     let (founder, keeper) = (record["founder"].as_str().unwrap(), &record["witness"]["node"]);
     assert_eq!(keeper, founder);
@@ -56,6 +59,15 @@ fn rescue_after_the_founder_dies(server: &Path) {
     let said: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(said["error"]["reason"], "quorum_lost", "{said:#}");
     assert!(said["error"]["message"].as_str().unwrap().contains("--rescue"), "{said:#}");
+    if server != nats::server() {
+        let refused = forest.nodes[stays].run(&["forget", founder, "--rescue"]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15 or newer"), "{refused:?}");
+        assert!(forest.secrets().leaving.is_none(), "a refused rescue records nothing");
+        programs::copy(&nats::server(), &binary);
+        forest.nodes[stays].stop();
+        forest.nodes[stays].start();
+        forest.nodes[stays].until_reason("nats:jetstream", "quorum_lost");
+    }
     let begun = Instant::now();
     let output = forest.nodes[stays].run(&["forget", founder, "--rescue", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -66,16 +78,9 @@ fn rescue_after_the_founder_dies(server: &Path) {
     let all: HashSet<u64> = (1..=MESSAGES).collect();
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
     crate::common::schema::check("forget", &told);
-    // An older server cannot continue a stream with half of its replicas. The stream stays leaderless and its data is
-    // kept.
-    let old = told["rescued"] == "stand_in";
-    let leaderless = if old { serde_json::json!(["ours"]) } else { serde_json::json!([]) };
-    assert_eq!(told["leaderless"], leaderless, "{told:#}");
-    let files = forest.nodes[0].path("jetstream/jetstream/$G/streams/ours/msgs");
-    let bytes: u64 = files.read_dir().unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
-    assert!(bytes > MESSAGES, "{bytes} bytes in {}", files.display());
-    for name in if old { &["mine"][..] } else { &["mine", "ours"] } {
-        let name = *name;
+    assert_eq!(told["rescued"], true, "{told:#}");
+    assert_eq!(told["leaderless"], serde_json::json!([]), "{told:#}");
+    for name in ["mine", "ours"] {
         forest_tests::wait::until(&format!("{name} has a leader"), || {
             client.run(
                 |js| async move { js.get_stream(name).await.ok()?.cached_info().cluster.clone()?.leader },

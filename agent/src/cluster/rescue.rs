@@ -90,10 +90,7 @@ pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), 
     let unsupported = || {
         let message =
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
-        Fault::new(Reason::QuorumLost, message).advise(
-            "bring one of the other nodes back, or replace the file at engine.binary with a newer nats-server, restart the \
-             agent with `systemctl restart forest-agent` and run this command again",
-        )
+        Fault::new(Reason::QuorumLost, message).advise("bring one of the other nodes back")
     };
     let Some(reply) = asked.map_err(|err| failed(err.why))? else { return Err(unsupported()) };
     if let Some(error) = reply.get("error").filter(|error| !error.is_null()) {
@@ -109,7 +106,9 @@ pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), 
         }
         tokio::time::sleep(PAUSE).await;
     }
-    Err(failed(format!("no leader within {} s", ELECTION.as_secs())))
+    // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
+    let advice = "a server that has had no route since it started holds no election; bring one of the other nodes back";
+    Err(failed(format!("no leader within {} s", ELECTION.as_secs())).advise(advice))
 }
 
 fn fault(err: &Unanswered) -> Fault {

@@ -1,37 +1,41 @@
 //! `forget` removes a permanently dead node, even if quorum was lost with it.
 
 use std::collections::HashSet;
-use std::path::Path;
 use std::time::Instant;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{Client, make};
+use forest_tests::nats;
 use forest_tests::stored::numbers;
-use forest_tests::{nats, programs};
 
 use crate::common::cluster::Forest;
 use crate::common::streams::config;
 
 const MESSAGES: u64 = 500;
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
-    rescue_after_the_founder_dies(&nats::server());
-}
-
 /// Servers before 2.15 have no `META.RESCUE`.
 #[test]
 #[ignore = "slow: make test-full"]
-fn rescue_is_refused_on_the_oldest_supported_server_and_works_after_an_upgrade() {
-    rescue_after_the_founder_dies(&nats::oldest_supported());
+fn rescue_is_refused_and_records_nothing_on_the_oldest_supported_server() {
+    let mut forest = Forest::grown(&nats::oldest_supported(), 2);
+    let founder = forest.secrets().founder;
+    let dies = forest.nodes.iter().position(|node| node.id == founder).unwrap();
+    forest.kill_host(dies);
+    let survivor = &forest.nodes[1 - dies];
+    survivor.until_reason("nats:jetstream", "quorum_lost");
+
+    let refused = survivor.run(&["forget", &founder, "--rescue"]);
+
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15 or newer"), "{refused:?}");
+    assert!(forest.secrets().leaving.is_none());
 }
 
-fn rescue_after_the_founder_dies(server: &Path) {
-    let dir = tempfile::tempdir().unwrap();
-    let binary = dir.path().join("nats-server");
-    programs::copy(server, &binary);
-    let mut forest = Forest::grown(&binary, 2);
+#[test]
+#[ignore = "slow: make test-full"]
+fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
+    let server = nats::server();
+    let mut forest = Forest::grown(&server, 2);
     let record = forest.record();
     let (founder, keeper) = (record["founder"].as_str().unwrap(), &record["witness"]["node"]);
     assert_eq!(keeper, founder);
@@ -59,15 +63,6 @@ fn rescue_after_the_founder_dies(server: &Path) {
     let said: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(said["error"]["reason"], "quorum_lost", "{said:#}");
     assert!(said["error"]["message"].as_str().unwrap().contains("--rescue"), "{said:#}");
-    if server != nats::server() {
-        let refused = forest.nodes[stays].run(&["forget", founder, "--rescue"]);
-        assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15 or newer"), "{refused:?}");
-        assert!(forest.secrets().leaving.is_none(), "a refused rescue records nothing");
-        programs::copy(&nats::server(), &binary);
-        forest.nodes[stays].stop();
-        forest.nodes[stays].start();
-        forest.nodes[stays].until_reason("nats:jetstream", "quorum_lost");
-    }
     let begun = Instant::now();
     let output = forest.nodes[stays].run(&["forget", founder, "--rescue", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -15,6 +15,7 @@ mod command_line;
 mod commands;
 mod config;
 mod download;
+mod elf;
 mod environment;
 mod failure;
 mod files;

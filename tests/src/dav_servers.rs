@@ -34,7 +34,7 @@ pub enum Maker {
     Rclone,
     /// `rclone serve webdav` with its default cache, which keeps listings for five minutes.
     RcloneWithCache,
-    /// dufs from crates.io.
+    /// dufs, built with `cargo install`.
     Dufs,
     /// copyparty from PyPI.
     Copyparty,

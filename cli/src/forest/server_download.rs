@@ -7,12 +7,12 @@ use forest_core::reason::Reason;
 use forest_core::version::Version;
 use url::Url;
 
+use crate::elf;
 use crate::environment::Environment;
 use crate::failure::{Failure, chain};
 use crate::files;
 use crate::forest::engines;
 use crate::nats_release::{self, BASE_URL_VARIABLE, Release, ReleaseError};
-use crate::provider::hetzner::elf;
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read.

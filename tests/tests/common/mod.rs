@@ -4,6 +4,7 @@ pub(crate) mod chaos;
 pub(crate) mod cloud;
 pub(crate) mod cluster;
 pub(crate) mod faulty_engine;
+pub(crate) mod incompatible;
 pub(crate) mod laptop;
 pub(crate) mod registrars;
 pub(crate) mod schema;

@@ -11,15 +11,7 @@ use forest_tests::{bounded, nats, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Writes a script that acts as an agent of a release that cannot read state format 1.
-pub(crate) fn write_incompatible_agent(path: &Path) {
-    let script = "#!/bin/sh\n\
-                  [ \"$1\" != --version ] || exec echo forest-agent 9.0.0\n\
-                  echo '{\"error\": {\"reason\": \"state_format\", \"message\": \"reads only format 9\"}}'\n\
-                  echo 'forest-agent: reads only format 9' >&2\n\
-                  exit 78\n";
-    programs::script(path, script);
-}
+use crate::common::incompatible::write_incompatible_agent;
 
 /// Returns the content of every file below `dir`. A directory has the content `None`.
 fn snapshot(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {

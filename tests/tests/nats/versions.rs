@@ -10,6 +10,7 @@ use forest_tests::{nats, process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::streams::{MESSAGES, compressed, messages};
 
 fn told(grove: &Node, args: &[&str]) -> (Option<i32>, Value) {
@@ -149,12 +150,4 @@ fn agent_install_refuses_an_unsupported_engine() {
     assert_eq!(code, Some(1), "{result:#}");
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
     assert_explains_unsupported(&result["error"]["message"]);
-}
-
-/// Asserts that a message names the fake server's version and says where to get a current one.
-#[track_caller]
-pub(crate) fn assert_explains_unsupported(message: &Value) {
-    let message = message.as_str().unwrap();
-    assert!(message.contains(nats::UNSUPPORTED_VERSION), "{message}");
-    assert!(message.contains("https://github.com/nats-io/nats-server/releases"), "{message}");
 }

@@ -1,4 +1,6 @@
-//! Tests that need root or system packages: namespaces, mounts, nftables, Apache and sshd. `make test-system` runs them.
+//! Tests that need root or system packages: namespaces, mounts, nftables, Apache and sshd.
+//! The shrink and upgrade tests of morpheus are here too, because they take too long for `make test`.
+//! `make test-system` runs them.
 
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]
@@ -11,6 +13,7 @@ mod firewall;
 mod hang;
 mod hangfs;
 mod hetzner_cloud;
+mod morpheus;
 mod network;
 mod nimsforest;
 mod privilege;

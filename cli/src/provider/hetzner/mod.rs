@@ -17,7 +17,6 @@ pub mod accounts;
 pub mod api;
 mod bill;
 pub(super) mod check;
-pub mod elf;
 pub mod fell;
 pub mod forest;
 pub mod handout;

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 
 use super::accounts::Accounts;
 use super::api::wire::Server;
-use super::elf::Architecture;
 use super::handout::agreed;
 use super::key;
 use super::labels::Mark;
@@ -19,6 +18,7 @@ use super::record::Plan;
 use super::site::{CONNECTIONS, Site};
 use crate::args;
 use crate::config::EngineKind;
+use crate::elf::Architecture;
 use crate::failure::Failure;
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::ServerDownloader;

@@ -9,9 +9,9 @@ use forest_core::program::{Sha256, printable};
 use forest_core::reason::Reason;
 use forest_core::version::Version;
 
-use super::elf::{self, Architecture};
 use crate::args;
 use crate::config::{Download, Engine, EngineKind};
+use crate::elf::{self, Architecture};
 use crate::environment::Environment;
 use crate::failure::Failure;
 use crate::forest::server_download::{ObtainedServer, ServerDownloader};

@@ -8,13 +8,13 @@ use forest_core::reason::Reason;
 use forest_core::size;
 use jiff::Timestamp;
 
-use super::elf::Architecture;
 use super::handout::{Given, Part};
 use super::preflight::Prepared;
 use super::programs::{BIN, Supplies, Wanted};
 use super::record::Plan;
 use super::site::Site;
 use super::told::mounted;
+use crate::elf::Architecture;
 use crate::failure::Failure;
 use crate::forest::gifts::{Brought, Gifts};
 use crate::forest::provider::Files;

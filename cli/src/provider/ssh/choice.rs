@@ -7,10 +7,10 @@ use futures::future::{join_all, try_join_all};
 use super::known::Machine;
 use super::{Machines, Plan};
 use crate::args;
+use crate::elf::Architecture;
 use crate::failure::Failure;
 use crate::forest::record::Pending;
 use crate::plain;
-use crate::provider::hetzner::elf::Architecture;
 use crate::ui::counted;
 
 impl Machines {

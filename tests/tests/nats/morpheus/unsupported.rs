@@ -4,8 +4,8 @@ use forest_core::program::Sha256;
 use forest_tests::{bounded, nats};
 use serde_json::{Value, json};
 
+use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::laptop::Laptop;
-use crate::versions::assert_explains_unsupported;
 
 #[test]
 #[ignore = "needs nats-server: make test"]

@@ -9,14 +9,14 @@ use std::time::Duration;
 use forest_tests::client::{Client, Publisher};
 use forest_tests::{http, nats};
 
+use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::laptop::{Laptop, names};
 use crate::common::schema;
 use crate::common::streams::{MESSAGES, compressed, messages};
 use crate::common::streams::{none_lost, orders};
-use crate::versions::assert_explains_unsupported;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -47,7 +47,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
@@ -107,7 +107,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let new = nats::server();
     let old = nats::oldest_supported();
@@ -147,7 +147,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "--nodes", "1", "--name", "grove"]);
@@ -156,7 +156,7 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
         || std::fs::read_link(local.join("forests/grove/grove-node-1/forest-agent")).unwrap();
     let before = installed_agent();
     let incompatible = laptop.state.path().join("incompatible-agent");
-    crate::state_format::write_incompatible_agent(&incompatible);
+    crate::common::incompatible::write_incompatible_agent(&incompatible);
 
     let (code, result) = laptop.run(&["upgrade", "grove", "--agent", incompatible.to_str().unwrap()]);
 

@@ -8,7 +8,7 @@ use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _}
 
 /// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Architecture {
+pub(crate) enum Architecture {
     /// The API's `x86`.
     X86,
     /// The API's `arm`.
@@ -17,7 +17,7 @@ pub enum Architecture {
 
 impl Architecture {
     /// Parses the API's name for an architecture.
-    pub fn of_api(word: &str) -> Option<Self> {
+    pub(crate) fn of_api(word: &str) -> Option<Self> {
         match word {
             "x86" => Some(Self::X86),
             "arm" => Some(Self::Arm),
@@ -26,12 +26,12 @@ impl Architecture {
     }
 
     /// Parses a target name, `x86_64` or `aarch64`.
-    pub fn of_name(name: &str) -> Option<Self> {
+    pub(crate) fn of_name(name: &str) -> Option<Self> {
         [Self::X86, Self::Arm].into_iter().find(|architecture| architecture.name() == name)
     }
 
     /// Returns the name used in target triples.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::X86 => "x86_64",
             Self::Arm => "aarch64",
@@ -47,7 +47,7 @@ impl fmt::Display for Architecture {
 
 /// A version of the GNU C library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Glibc(pub u32, pub u32);
+pub(crate) struct Glibc(pub u32, pub u32);
 
 impl fmt::Display for Glibc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -57,7 +57,7 @@ impl fmt::Display for Glibc {
 
 /// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Needs {
+pub(crate) struct Needs {
     /// Required CPU architecture.
     pub architecture: Architecture,
     /// Minimum glibc version, or `None` if the executable does not need glibc.
@@ -66,7 +66,7 @@ pub struct Needs {
 
 /// Reason why a file's requirements cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ElfError {
+pub(crate) enum ElfError {
     /// The file is not a 64-bit ELF executable, or is corrupt.
     #[error("is no executable of Linux: {0}")]
     NotElf(String),
@@ -82,7 +82,7 @@ impl From<object::read::Error> for ElfError {
 }
 
 /// Parses an executable and returns its requirements.
-pub fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
+pub(crate) fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
     let header = FileHeader64::<Endianness>::parse(bytes)?;
     let endian = header.endian()?;
     let kind = header.e_type(endian);
@@ -124,7 +124,7 @@ fn glibc_of(name: &str) -> Option<Glibc> {
 }
 
 /// Returns the glibc version of a Hetzner image, or `None` if the image is unknown.
-pub fn glibc_of_image(image: &str) -> Option<Glibc> {
+pub(crate) fn glibc_of_image(image: &str) -> Option<Glibc> {
     // A distribution release keeps the glibc version that it shipped with.
     let minor = match image {
         "debian-11" => 31,

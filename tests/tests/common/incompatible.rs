@@ -1,0 +1,24 @@
+//! Helpers for tests of binaries that the programs must refuse.
+
+use std::path::Path;
+
+use forest_tests::{nats, programs};
+use serde_json::Value;
+
+/// Writes a script that acts as an agent of a release that cannot read state format 1.
+pub(crate) fn write_incompatible_agent(path: &Path) {
+    let script = "#!/bin/sh\n\
+                  [ \"$1\" != --version ] || exec echo forest-agent 9.0.0\n\
+                  echo '{\"error\": {\"reason\": \"state_format\", \"message\": \"reads only format 9\"}}'\n\
+                  echo 'forest-agent: reads only format 9' >&2\n\
+                  exit 78\n";
+    programs::script(path, script);
+}
+
+/// Asserts that a message names the fake server's version and says where to get a current one.
+#[track_caller]
+pub(crate) fn assert_explains_unsupported(message: &Value) {
+    let message = message.as_str().unwrap();
+    assert!(message.contains(nats::UNSUPPORTED_VERSION), "{message}");
+    assert!(message.contains("https://github.com/nats-io/nats-server/releases"), "{message}");
+}

@@ -139,12 +139,8 @@ impl Site {
         match (agreed(said, &given, here.as_ref(), args), found) {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
             (Err(_), Err(found)) if args.is_any() => Err(found),
-            // The download might have provided the missing binary, so its failure is the cause.
-            (Err(_), Err(found))
-                if matches!(found.reason, Reason::DownloadFailed | Reason::DownloadSha256) =>
-            {
-                Err(found)
-            }
+            // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
+            (Err(_), Err(found)) if found.reason == Reason::DownloadSha256 => Err(found),
             (Err(unknown), _) => Err(unknown),
             (Ok(programs), found) => Ok((programs, Some(found?))),
         }

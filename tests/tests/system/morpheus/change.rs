@@ -1,7 +1,6 @@
 //! Shrinks and upgrades local forests while they serve clients.
 
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -84,8 +83,9 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let agent = laptop.state.path().join("another-agent");
     // Append a byte to change the digest.
     let bytes = [std::fs::read(forest_tests::node::agent_binary()).unwrap(), vec![0]].concat();
-    std::fs::write(&agent, &bytes).unwrap();
-    std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let content = agent.with_extension("content");
+    std::fs::write(&content, &bytes).unwrap();
+    forest_tests::programs::copy(&content, &agent);
     laptop.done(&["upgrade", "grove", "--agent", agent.to_str().unwrap()]);
     assert_eq!(engines(&laptop), pids, "no engine noticed");
     let runs = |(pid, _): &(u32, String)| {

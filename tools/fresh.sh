@@ -67,6 +67,8 @@ for suite in "$@"; do
     # Whoever is behind a proxy with a certificate of its own trusts it in there too.
     cp "$certificates" "$root$certificates"
     cp -L /etc/resolv.conf "$root/etc/resolv.conf"
+    # An installer writes this file, but mmdebstrap does not.
+    printf '127.0.0.1 localhost\n::1 localhost\n' >"$root/etc/hosts"
     mkdir -p "$root/opt/rust"
     git clone -q . "$root/forest"
     case $what in

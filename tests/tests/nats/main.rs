@@ -17,7 +17,6 @@ mod ownership;
 mod refusals;
 mod register;
 mod rogue;
-mod share_away;
 mod state_format;
 mod versions;
 mod witness_binary;

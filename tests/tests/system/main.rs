@@ -18,6 +18,7 @@ mod network;
 mod nimsforest;
 mod privilege;
 mod share;
+mod share_away;
 mod ssh_forest;
 mod uninstall;
 mod volume;

@@ -39,7 +39,7 @@ fn reason() -> &'static str {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs root and system packages: make test-system"]
 fn new_node_reports_the_mount_failure_and_starts_no_engine() {
     let mut grove = node("grove-node-1", &nats::server()).prepare();
     let _server = give_share(&grove);
@@ -62,7 +62,7 @@ fn new_node_reports_the_mount_failure_and_starts_no_engine() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "needs root and system packages: make test-system"]
 fn node_with_cached_state_starts_without_the_share() {
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();

@@ -15,7 +15,7 @@ use crate::common::streams::{MESSAGES, compressed, messages};
 use crate::common::streams::{none_lost, orders};
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -46,7 +46,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
@@ -107,7 +107,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let new = nats::server();
     let old = nats::oldest_supported();
@@ -147,7 +147,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     let laptop = Laptop::new();
     laptop.done(&["plant", "local", "--nodes", "1", "--name", "grove"]);

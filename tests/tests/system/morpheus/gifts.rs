@@ -19,7 +19,7 @@ fn environment(pid: u32) -> String {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "needs nats-server and a minute: make test-system"]
 fn env_variable_reaches_the_engine_and_does_not_leak() {
     let laptop = Laptop::new();
     let with = |args: &[&str], value: &str| {

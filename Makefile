@@ -1,6 +1,6 @@
 # Development commands. `make help` lists them, and CONTRIBUTING.md describes the test tiers.
 
-# Recipes and scripts run programs from target/, so a target directory from the environment is overridden.
+# Recipes and scripts run binaries from target/, so a target directory from the environment is overridden.
 export CARGO_TARGET_DIR := $(CURDIR)/target
 
 # This builds exactly what `cargo test` builds. --all-targets would compile every binary a second time, as a benchmark.
@@ -16,7 +16,7 @@ help: ## show this list
 build: prerequisites ## build morpheus and forest-agent in target/release
 	cargo build --locked --release -p forest-agent -p morpheus
 
-# xtask runs the demo. It uses only libraries that the two programs need, so one build compiles each of them once.
+# xtask runs the demo. It uses only libraries that the two binaries need, so one build compiles each of them once.
 demo: prerequisites ## show a three-node forest and a single agent on this machine, with a real nats-server
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask demo
@@ -51,7 +51,7 @@ deny: ## check dependencies for banned crates, licences, sources and (if the dat
 tools: build-tests ## install the pinned nats-servers into .tools/
 	target/debug/xtask tools
 
-manual: ## regenerate docs/commands.md from the command lines of both programs
+manual: ## regenerate docs/commands.md from the command lines of both binaries
 	$(BUILD_TESTS) --all-features
 	target/debug/xtask manual
 
@@ -81,14 +81,14 @@ HOST = $$(rustc -vV | sed -n 's/^host: //p')
 fuzz: prerequisites ## fuzz the parsers of untrusted input for five minutes each (FUZZ="registry ...", FUZZ_SECONDS=N)
 	@cp Cargo.lock fuzz/Cargo.lock
 	RUSTFLAGS="$(COVERAGE)" cargo build --manifest-path fuzz/Cargo.toml --target-dir target/fuzz --target $(HOST)
-	@for reader in $(FUZZ); do \
-		mkdir -p target/fuzz/$$reader && echo "== $$reader" && \
-		FOREST_FUZZ=$$reader target/fuzz/$(HOST)/debug/forest-fuzz -max_total_time=$(FUZZ_SECONDS) -timeout=10 \
-			-rss_limit_mb=256 -max_len=65536 -print_final_stats=1 -artifact_prefix=target/fuzz/$$reader- \
-			target/fuzz/$$reader fuzz/corpus/$$reader || exit 1; \
+	@for parser in $(FUZZ); do \
+		mkdir -p target/fuzz/$$parser && echo "== $$parser" && \
+		FOREST_FUZZ=$$parser target/fuzz/$(HOST)/debug/forest-fuzz -max_total_time=$(FUZZ_SECONDS) -timeout=10 \
+			-rss_limit_mb=256 -max_len=65536 -print_final_stats=1 -artifact_prefix=target/fuzz/$$parser- \
+			target/fuzz/$$parser fuzz/corpus/$$parser || exit 1; \
 	done
 
-dist: ## build Debian packages and a tarball of both programs in dist/
+dist: ## build Debian packages and a tarball of both binaries in dist/
 	tools/dist.sh
 
 installed: require-root dist ## install, use and remove those packages on a Debian without Rust (SUITE="bookworm trixie")

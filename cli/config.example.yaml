@@ -1,38 +1,38 @@
-# morpheus: where forests are planted, and what with. `morpheus check` says what is wrong with it, and the fix.
+# morpheus configuration: where forests are planted and which engine they run. Validate it with `morpheus check`.
 #
-# Mode 0600 if secrets stand here; better are variables of the environment, written like "${HETZNER_API_TOKEN}". Those
-# that may stand here are STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and all whose names begin with MORPHEUS_.
-# The file has to be yours or root's, and writable by nobody else.
+# Prefer environment variables for secrets, written as "${HETZNER_API_TOKEN}". The allowed variables are
+# STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and any name that starts with MORPHEUS_.
+# This file must be owned by you or root, and writable only by its owner. Use mode 0600 if it contains secrets.
 
 machine:
-  # local: nodes are processes of this machine, nothing else is needed.
-  # ssh: nodes are machines that you have; then name them in `machines`, and a registry that they have in common.
-  # hetzner: nodes are servers of Hetzner Cloud; then take out the # below.
+  # local: nodes are processes on this machine. No other settings are needed.
+  # ssh: nodes run on your existing machines. List them in `machines`, and configure a shared `registry`.
+  # hetzner: nodes are Hetzner Cloud servers. Uncomment the settings below.
   provider: local
 
   # hetzner:
-  #   server_type: cx23               # left out: the cheapest with 2 cores and 4 GB
-  #   server_type_fallback: [cpx22]   # where that is sold out, in this order
+  #   server_type: cx23               # default: the cheapest type with 2 cores and 4 GB
+  #   server_type_fallback: [cpx22]   # tried in this order if server_type is sold out
   #   image: debian-12                # or ubuntu-24.04
-  #   location: fsn1                  # fsn1, nbg1, hel1, ash, …; its neighbours are tried too
+  #   location: fsn1                  # fsn1, nbg1, hel1, ash, …; nearby locations are used as a fallback
 
-  # Who may log in as root. Left out: the first of ~/.ssh/id_ed25519.pub, id_ecdsa.pub, id_rsa.pub.
-  # None yet? ssh-keygen -t ed25519
-  # ssh: { key_name: laptop, key_path: /home/me/.ssh/id_ed25519.pub }
+  # The SSH key for root on new servers. Default: the first of ~/.ssh/id_ed25519.pub, id_ecdsa.pub, id_rsa.pub.
+  # To create one, run: ssh-keygen -t ed25519
+  # ssh: { key_name: workstation, key_path: /home/me/.ssh/id_ed25519.pub }
 
-  # Nodes have IPv6. Set this where the network of this laptop has none; an IPv4 costs a little more.
+  # Servers are IPv6-only by default. Enable IPv4 if this machine has no IPv6 connectivity. It costs extra.
   # ipv4: { enabled: false }
 
-# Machines that you have, as ssh is told; each can become a node. `ssh root@a true` has to work without a question.
+# Existing machines that can become nodes, as SSH destinations. `ssh root@a true` must work without a prompt.
 # machines: [root@a, root@b, root@c]
 
 # The API token of the Hetzner Cloud project: console.hetzner.cloud, the project, Security, API tokens, Read & Write.
-# HCLOUD_TOKEN in the environment goes before it; HETZNER_API_TOKEN there does where nothing stands here.
+# Order of precedence: the HCLOUD_TOKEN variable, this setting, the HETZNER_API_TOKEN variable.
 # secrets: { hetzner_api_token: "${HETZNER_API_TOKEN}" }
 
-# The share by which the nodes of the cloud find each other: a Storage Box (console.hetzner.com, Storage Boxes), with
-# WebDAV, SMB and external reachability switched on in its settings. Best is a sub-account of its own: its password is
-# known to every node. Laptops come by WebDAV, nodes by SMB, and both open the same directory, which plant makes.
+# The share through which cloud nodes discover each other: a Storage Box (console.hetzner.com, Storage Boxes) with
+# WebDAV, SMB and external reachability enabled. Use a dedicated subaccount, because every node may be given its
+# password. The CLI uses WebDAV and nodes use SMB to access the same directory, which `morpheus plant` creates.
 # registry:
 #   type: storagebox
 #   url: "https://u12345.your-storagebox.de/morpheus/registry.json"
@@ -40,11 +40,11 @@ machine:
 #   username: u12345
 #   password: "${STORAGEBOX_PASSWORD}"
 #
-# A registry in a directory of this machine, to look into; or for machines that you have, on any share that is mounted
-# at the same path here and on each of them: { type: local, path: /mnt/forest/registry.json }
+# The registry can also be in a directory, either to inspect it or for the ssh provider. For ssh, mount the directory
+# at the same path on this machine and on every node: { type: local, path: /mnt/forest/registry.json }
 
-# The program with the NATS server in it: nats-server, found in PATH, unless another is named. For the cloud it is put
-# onto the share, and has to be one for the architecture of the machines. If there is none, morpheus offers to
-# download the official release.
+# The binary that provides the NATS server. Default: the nats-server in PATH. For cloud forests it is uploaded to the
+# share, and must match the architecture of the servers. If none is found, morpheus offers to download the official
+# release.
 # engine: { kind: nats-server, binary: /usr/sbin/nats-server }
-# engine: { kind: nimsforest, download_url: "https://example.org/forest", sha256: "what sha256sum prints" }
+# engine: { kind: nimsforest, download_url: "https://example.org/forest", sha256: "output of sha256sum" }

@@ -11,7 +11,7 @@ mod readers;
 static READ: LazyLock<readers::Read> = LazyLock::new(|| {
     let name = std::env::var("FOREST_FUZZ").unwrap_or_default();
     let known = readers::ALL.iter().find(|(known, _)| *known == name);
-    known.unwrap_or_else(|| panic!("FOREST_FUZZ is {name:?}, and names no reader")).1
+    known.unwrap_or_else(|| panic!("unknown fuzz target {name:?} in FOREST_FUZZ")).1
 });
 
 fuzz_target!(|bytes: &[u8]| READ(bytes));

@@ -26,7 +26,7 @@ pub(crate) const ALL: &[(&str, Read)] = &[
 ];
 
 fn ids() -> (ForestId, NodeId) {
-    ("grove".parse().expect("an id"), "grove-node-1".parse().expect("an id"))
+    ("grove".parse().expect("a valid id"), "grove-node-1".parse().expect("a valid id"))
 }
 
 /// Fuzzes the parser of registry.json and its copies.
@@ -80,6 +80,6 @@ fn listing(bytes: &[u8]) {
 fn same<D: Document + PartialEq>(document: &D, text: &str) {
     // Pretty-printing may push the text over the size limit, so a parse error is allowed.
     if let Ok(read) = D::parse(text.as_bytes()) {
-        assert!(read == *document, "it is another once it was written");
+        assert!(read == *document, "the document changed in a render and parse round trip");
     }
 }

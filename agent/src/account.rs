@@ -46,13 +46,13 @@ impl Account {
         let users =
             std::fs::read_to_string(PASSWD).map_err(|err| fault(format!("cannot read {PASSWD}: {err}")))?;
         let account = find(&users, name)
-            .ok_or_else(|| fault(format!("{PASSWD} has no user {name}, who is to run it")))?;
+            .ok_or_else(|| fault(format!("service user {name} does not exist in {PASSWD}")))?;
         let own = rustix::process::geteuid().as_raw();
         match account.uid == own {
             true => Ok(None),
             false if own == 0 => Ok(Some(account)),
-            false => Err(fault(format!("only root may start programs as {name}"))
-                .advise("run the agent as root, or take engine.user out of agent.yaml")),
+            false => Err(fault(format!("cannot start servers as user {name}: the agent is not root"))
+                .advise("run the agent as root, or remove engine.user from agent.yaml")),
         }
     }
 
@@ -63,7 +63,7 @@ impl Account {
     pub fn reach(&self, path: &Path) -> Result<(), Fault> {
         let closed = self.closed(path);
         let Some(dir) = closed.first().map(|dir| dir.display()) else { return Ok(()) };
-        let message = format!("{} cannot enter {dir}, on the way to {}", self.name, path.display());
+        let message = format!("user {} cannot enter {dir} to access {}", self.name, path.display());
         Err(Fault::new(Reason::EngineUser, message).advise(format!("chmod o+x {dir}")))
     }
 
@@ -109,7 +109,7 @@ impl Account {
         });
         given.map_err(|err| {
             let message =
-                format!("cannot give {} to {}, who is to write there: {err}", dir.display(), self.name);
+                format!("failed to change the owner of {} to user {}: {err}", dir.display(), self.name);
             Fault::new(Reason::EngineUser, message)
         })
     }
@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(stranger.closed(&closed.join("in/server")), [closed.as_path()]);
         let fault = stranger.reach(&closed.join("in/server")).unwrap_err();
         assert_eq!(fault.remedy(), format!("chmod o+x {}", closed.display()));
-        assert_eq!(stranger.reach(&closed), Ok(()), "to it, not into it");
+        assert_eq!(stranger.reach(&closed), Ok(()), "only the ancestors must be accessible");
         let owner = account(fs::metadata(&closed).unwrap().uid());
         assert_eq!(owner.reach(&closed.join("in/server")), Ok(()));
     }
@@ -234,14 +234,14 @@ mod tests {
         for path in [&store, &store.join("jetstream/$G"), &block] {
             assert_eq!(owner(path), 54_321, "{}", path.display());
         }
-        assert_eq!(owner(&secret), 0, "by a symbolic link");
-        assert_eq!(owner(&store.join("other")), 0, "not a server's");
+        assert_eq!(owner(&secret), 0, "a symlink target must keep its owner");
+        assert_eq!(owner(&store.join("other")), 0, "files outside the store must keep their owner");
 
         // From here on the user owns the store and could have created any link in it.
         fs::hard_link(&secret, store.join("jetstream/hard")).unwrap();
         fs::write(store.join("jetstream/restored"), "").unwrap();
         user.give(&store).unwrap();
         assert_eq!(owner(&store.join("jetstream/restored")), 54_321);
-        assert_eq!(owner(&secret), 0, "by a hard link");
+        assert_eq!(owner(&secret), 0, "a hard-linked file must keep its owner");
     }
 }

@@ -33,7 +33,7 @@ impl Calm {
         now.saturating_duration_since(self.since) >= SETTLED
     }
 
-    /// Returns whether a poll is due at `now` and, if so, records it as done. The caller calls this once every `usual`.
+    /// Returns whether a poll is due at `now` and, if so, records it as done. Call it once per normal interval.
     pub fn is_due(&mut self, usual: Duration, now: Instant) -> bool {
         let interval = if self.is_settled(now) { at_rest(usual) } else { usual };
         // Allow half an interval of slack, because timer ticks are not exact.
@@ -43,7 +43,7 @@ impl Calm {
     }
 }
 
-/// Returns the poll interval of an idle node whose normal interval is `usual`. It is never shorter than `usual`.
+/// Returns the poll interval of an idle node for the given normal interval. It is never shorter than that.
 pub fn at_rest(usual: Duration) -> Duration {
     usual.max(AT_REST.min(usual.saturating_mul(TIMES)))
 }

@@ -12,161 +12,189 @@ use url::Url;
 
 use crate::settings::Download;
 
-/// Turns a bare machine into a healthy node of a NATS cluster, and keeps it one.
+/// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
 #[command(name = "forest-agent", version = forest_core::build::FULL.as_str(), arg_required_else_help = true, propagate_version = true)]
+#[command(after_help = "Examples:\n  forest-agent check\n  forest-agent status --wait 2m")]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The commands.
+/// The subcommands of forest-agent.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// The daemon: converges this machine, supervises the engine, serves /health
+    /// Run the daemon: reconcile this node, supervise the engine and serve /health
+    #[command(after_help = "Examples:\n  forest-agent run\n  forest-agent run --config ./agent.yaml")]
     Run(Common),
-    /// Write the systemd unit, enable and start it
+    /// Install the systemd units, then enable and start the agent
+    #[command(after_help = "Examples:\n  \
+        forest-agent install\n  \
+        forest-agent install --config /srv/agent.yaml")]
     Install(Common),
-    /// Take back what `install` and the agent did to this machine; what the node stored is kept
+    /// Remove the units, firewall rules, mount and downloaded binaries; keep the node's data
+    #[command(after_help = "Examples:\n  forest-agent uninstall\n  forest-agent uninstall --data")]
     Uninstall {
-        /// Delete that too: streams, state, and what the node is called
+        /// Also delete the node's data: its streams, state and identity
         #[arg(long)]
         data: bool,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Mount the share for an agent that asks at the socket on standard input (forest-share.service)
+    /// Run the mount helper on the socket passed as standard input (started by forest-share.service)
     #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent mount --config /etc/morpheus/agent.yaml")]
     Mount(Common),
-    /// Put this node's entry into the registry
+    /// Add or update this node's entry in the registry
+    #[command(after_help = "Examples:\n  forest-agent register --dry-run\n  forest-agent register")]
     Register {
-        /// Say what would change, and touch nothing
+        /// Show what would change, without writing anything
         #[arg(long)]
         dry_run: bool,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Look at every step of `run` and do none: what would change, what would fail and why
+    /// Dry-run every step of `run`: show what would change, and what would fail and why
+    #[command(after_help = "Examples:\n  \
+        forest-agent check\n  \
+        forest-agent check --config ./agent.yaml --json")]
     Check(Common),
     /// Check that this binary can read the node's state; upgrades run this on the new binary
     #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent check-state /var/lib/forest-agent")]
     CheckState {
         /// The state directory; by default the one in agent.yaml
         state_dir: Option<PathBuf>,
-        /// Options of every command.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Leave the forest for good: streams are moved to the others, then the engine ends and the entry goes
+    /// Remove this node from the forest: evacuate its streams, stop the engine and deregister
+    #[command(after_help = "Examples:\n  forest-agent leave\n  forest-agent leave --force")]
     Leave {
-        /// Also where streams or the quorum would be lost; says what it destroyed
+        /// Leave even if streams or the quorum would be lost; the lost streams are listed
         #[arg(long)]
         force: bool,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Bring this node back after it left its forest, or was taken out: it joins again with an empty store
+    /// Rejoin the forest with an empty store, after this node left or was removed
+    #[command(after_help = "Examples:\n  forest-agent rejoin && forest-agent status --wait 6m")]
     Rejoin(Common),
-    /// Open the share by another account, which standard input tells as JSON: source, username, password
+    /// Switch the share to another account, read from standard input as JSON (source, username, password)
+    #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
     Remount(Common),
-    /// Restart the engine by what is configured now; its clients are told to go elsewhere first
+    /// Restart the engine with the current configuration, draining its clients first (lame duck mode)
+    #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
-        /// Wait at most this long until it is well
+        /// Maximum time to wait for the engine to become healthy
         #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
         wait: Duration,
-        /// Go back to an older server, where it can read all streams
+        /// Allow an older server version, if it can read all streams
         #[arg(long)]
         downgrade: bool,
-        /// The node's store is lost for good: begin anew on an empty one; says which streams had no other copy
+        /// Accept that this node's store is lost and start with an empty one; streams with no other replica are listed
         #[arg(long, conflicts_with = "downgrade")]
         accept_empty_store: bool,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Move NimsForest to this node, which stands by; nothing that was acknowledged is lost
+    /// Move NimsForest to this standby node without losing acknowledged messages
+    #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
-        /// Wait at most this long until it works here
+        /// Maximum time to wait for NimsForest to run on this node
         #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
         wait: Duration,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Take a node that is dead for good out of the group and the registry
+    /// Remove a permanently dead node from the JetStream meta group and the registry
+    #[command(after_help = "Examples:\n  \
+        forest-agent forget grove-node-3\n  \
+        forest-agent forget grove-node-2 --rescue")]
     Forget {
-        /// The dead node
+        /// Id of the dead node
         node: NodeId,
-        /// Bring back the quorum that was lost with it; only where it will never come back
+        /// Restore the quorum that was lost with the node; use only if the node will never return
         #[arg(long)]
         rescue: bool,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Carry the streams of a standalone nats-server's store into the forest; the old store is kept
+    /// Import the streams of a standalone nats-server's store into the forest; the old store is kept
+    #[command(after_help = "Examples:\n  \
+        forest-agent import-store\n  \
+        forest-agent import-store --leave-behind LOGS")]
     TakeOver {
-        /// Do without this stream, which stays in the old store alone; may be given several times
+        /// Skip this stream, which then remains only in the old store; can be repeated
         #[arg(long, value_name = "STREAM")]
         leave_behind: Vec<String>,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Go over to newer programs, fetched and checked: the agent without its engine noticing, the engine as `restart` does
+    /// Download, verify and switch to a new agent or engine binary; only an engine upgrade restarts the engine
+    #[command(after_help = "Examples:\n  \
+        forest-agent upgrade --agent file:///mnt/forest/bin/forest-agent --agent-sha256 HEX\n  \
+        forest-agent upgrade --engine https://example.org/nats-server --engine-sha256 HEX --dry-run")]
     Upgrade {
-        /// Which.
+        /// The new binaries and the upgrade options.
         #[command(flatten)]
         newer: Box<Newer>,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// The local /health, for a person
+    /// Show this node's health report (/health)
+    #[command(after_help = "Examples:\n  forest-agent status\n  forest-agent status --wait 2m")]
     Status {
-        /// Wait until all is well, or nothing has got better for this long, before saying how it is: 60, 60s or 2m
+        /// Wait for all checks to pass; give up after this long without progress (for example 60s or 2m)
         #[arg(long, value_name = "TIME", value_parser = time::span)]
         wait: Option<Duration>,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
-    /// Print a script for a shell's start-up file, by which it completes these commands
+    /// Print a shell completion script
+    #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
-        /// For this shell
+        /// The shell to print the script for
         shell: Shell,
-        /// What all commands take.
+        /// Options shared by all commands.
         #[command(flatten)]
         common: Common,
     },
 }
 
-/// Newer programs, and where they are.
+/// Arguments of `upgrade`.
 #[derive(Debug, Clone, Args)]
 pub struct Newer {
-    /// Where the newer forest-agent is: https, http, or file, as on the share
-    #[arg(long, value_name = "URL", value_parser = url, requires = "agent_sha256")]
+    /// URL of the new forest-agent binary (https, http or file)
+    #[arg(long, value_name = "URL", value_parser = parse_url, requires = "agent_sha256")]
     agent: Option<Url>,
-    /// What `sha256sum` prints of it
+    /// SHA-256 of the new forest-agent binary, as printed by `sha256sum`
     #[arg(long, value_name = "HEX", requires = "agent")]
     agent_sha256: Option<Sha256>,
-    /// Where the newer engine is; `engine.download` of agent.yaml comes to say so
-    #[arg(long, value_name = "URL", value_parser = url, requires = "engine_sha256")]
+    /// URL of the new engine binary; it is saved as `engine.download` in agent.yaml
+    #[arg(long, value_name = "URL", value_parser = parse_url, requires = "engine_sha256")]
     engine: Option<Url>,
-    /// What `sha256sum` prints of it
+    /// SHA-256 of the new engine binary, as printed by `sha256sum`
     #[arg(long, value_name = "HEX", requires = "engine")]
     engine_sha256: Option<Sha256>,
-    /// Go back to an older engine, where it can read all streams
+    /// Allow an older engine version, if it can read all streams
     #[arg(long, requires = "engine")]
     pub downgrade: bool,
     /// Fetch and check the binaries, but replace nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Wait at most this long until the engine is well
+    /// Maximum time to wait for the engine to become healthy
     #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
     pub wait: Duration,
 }
@@ -183,11 +211,11 @@ impl Newer {
     }
 }
 
-fn url(text: &str) -> Result<Url, String> {
-    let url: Url = text.parse().map_err(|err| format!("{err}; write https://host/path or file:///path"))?;
+fn parse_url(text: &str) -> Result<Url, String> {
+    let url: Url = text.parse().map_err(|err| format!("{err}; use https://host/path or file:///path"))?;
     match url.scheme() {
         "https" | "http" | "file" => Ok(url),
-        other => Err(format!("{other} is not supported: use https, http or file")),
+        other => Err(format!("unsupported URL scheme `{other}`; use https, http or file")),
     }
 }
 

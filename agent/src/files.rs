@@ -97,12 +97,12 @@ impl Pending {
     fn place(self) -> Result<PathBuf, FileError> {
         let (file, temp) = (self.file.as_file(), self.file.path());
         if self.group.is_some() {
-            std::os::unix::fs::fchown(file, None, self.group).map_err(failed("give", temp))?;
+            std::os::unix::fs::fchown(file, None, self.group).map_err(failed("change the group of", temp))?;
         }
         let mode = fs::Permissions::from_mode(self.mode);
         file.set_permissions(mode).map_err(failed("set the mode of", temp))?;
         let placed = self.file.persist(&self.target);
-        placed.map_err(|err| failed("put in place", &self.target)(err.error))?;
+        placed.map_err(|err| failed("rename the temporary file to", &self.target)(err.error))?;
         Ok(self.target)
     }
 }
@@ -130,7 +130,7 @@ pub fn put_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileEr
     pending.place().map(drop)
 }
 
-/// Reads a text file that only its owner may access, truncated to `most` bytes.
+/// Reads a text file that only its owner may access, truncated to `max_bytes`.
 ///
 /// # Errors
 /// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others. The error is a
@@ -138,7 +138,7 @@ pub fn put_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileEr
 pub fn private_text(path: &Path, most: usize) -> Result<Secret, String> {
     let failed = |err: io::Error| match err.kind() {
         io::ErrorKind::NotFound => "is missing".to_owned(),
-        io::ErrorKind::InvalidData => "does not hold UTF-8 text".to_owned(),
+        io::ErrorKind::InvalidData => "is not valid UTF-8".to_owned(),
         _ => format!("cannot be read: {err}"),
     };
     // Open with `O_NONBLOCK`, because opening a FIFO would otherwise block.
@@ -146,11 +146,11 @@ pub fn private_text(path: &Path, most: usize) -> Result<Secret, String> {
     let file = File::options().read(true).custom_flags(nonblock).open(path).map_err(failed)?;
     let meta = file.metadata().map_err(failed)?;
     if !meta.is_file() {
-        return Err("is not a plain file".to_owned());
+        return Err("is not a regular file".to_owned());
     }
     let mode = meta.mode() & 0o7777;
     if mode & 0o077 != 0 {
-        return Err(format!("can be read by others (mode {mode:04o}): chmod 600 {}", path.display()));
+        return Err(format!("is accessible to other users (mode {mode:04o}); run chmod 600 {}", path.display()));
     }
     Secret::read(&file, most).map_err(failed)
 }
@@ -178,10 +178,10 @@ pub fn check_own(path: &Path) -> Result<(), FileError> {
     let shown = path.display();
     let problem = if owner != me && owner != 0 {
         format!(
-            "it belongs to another user ({owner}), who could change what is believed here: chown {me} {shown}"
+            "it is owned by another user ({owner}), who could tamper with it; run chown {me} {shown}"
         )
     } else if mode & 0o022 != 0 {
-        format!("others can write in it (mode {mode:04o}): chmod go-w {shown}")
+        format!("it is writable by other users (mode {mode:04o}); run chmod go-w {shown}")
     } else {
         return Ok(());
     };
@@ -300,7 +300,7 @@ mod tests {
     fn directory_that_others_can_modify_is_rejected_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        assert_eq!(check_own(&path).map_err(|err| err.to_string()), Ok(()), "it is to be made yet");
+        assert_eq!(check_own(&path).map_err(|err| err.to_string()), Ok(()), "a missing directory is accepted");
         own_dir(&path).unwrap();
         for (mode, fits) in [(0o700, true), (0o755, true), (0o770, false), (0o1777, false)] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();

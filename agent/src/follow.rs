@@ -156,7 +156,7 @@ impl Watched {
         match PollWatcher::with_initial_scan(heard, Config::default().with_manual_polling(), first) {
             Ok(watcher) => Some(Self { files, known: [None; 2], found, changed, watcher }),
             Err(err) => {
-                tracing::warn!("the registry is looked at in every pass, and not followed: {err}");
+                tracing::warn!(%err, "failed to start the registry watcher; polling in every pass instead");
                 None
             }
         }
@@ -213,7 +213,7 @@ mod tests {
                 return;
             }
         }
-        panic!("nothing is heard");
+        panic!("the watcher did not detect the change");
     }
 
     #[tokio::test]
@@ -256,6 +256,6 @@ mod tests {
         fs::create_dir(dir.path().join("gone")).unwrap();
         changes.due.changed().await.unwrap();
         assert!(changes.are_heard(asked));
-        assert!(!changes.are_heard(Instant::now() + BUSY), "as where a look hangs");
+        assert!(!changes.are_heard(Instant::now() + BUSY), "a hung poll makes the watcher unhealthy");
     }
 }

@@ -52,7 +52,7 @@ pub async fn keep(
             if let Err(err) = &done
                 && !fails
             {
-                tracing::warn!("what changes here is not kept in {}: {err}", path.display());
+                tracing::warn!(path = %path.display(), %err, "failed to write the event log");
             }
             fails = done.is_err();
             written = events;
@@ -76,7 +76,7 @@ mod tests {
             assert_eq!(kept(dir.path()), Events::default());
         }
         let mut events = Events::default();
-        events.push("share", "pass", None, "it is mounted");
+        events.push("share", "pass", None, "share mounted");
         std::fs::write(dir.path().join(FILE_NAME), serde_json::to_vec(&events.all()).unwrap()).unwrap();
         assert_eq!(kept(dir.path()), events);
     }

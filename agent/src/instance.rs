@@ -10,12 +10,12 @@ use std::sync::LazyLock;
 use crate::files::{FileError, put};
 
 /// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
-/// with mode 0600 if `writes` is set, and returns `None` otherwise.
+/// with mode 0600 if `may_create` is set, and returns `None` otherwise.
 pub fn of(state_dir: &Path, writes: bool) -> Result<Option<String>, FileError> {
     let path = state_dir.join("instance");
     match std::fs::read_to_string(&path) {
         Ok(text) if is_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
-        Ok(_) => tracing::warn!(path = %path.display(), "damaged, and so no id"),
+        Ok(_) => tracing::warn!(path = %path.display(), "ignoring corrupt instance id file"),
         Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {}
         Err(source) => return Err(FileError { action: "read", path, source }),
     }

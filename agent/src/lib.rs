@@ -1,9 +1,9 @@
-//! forest-agent: turns a bare machine into a healthy node of a NATS cluster, and keeps it one.
+//! forest-agent: turns a bare machine into a node of a NATS cluster, and keeps it healthy.
 #![expect(
     unreachable_pub,
     missing_docs,
     clippy::missing_errors_doc,
-    reason = "nobody outside calls it: a name that says all needs no words"
+    reason = "this library has no external users, and self-explanatory items need no docs"
 )]
 
 mod account;

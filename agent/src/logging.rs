@@ -38,11 +38,11 @@ pub fn init(env: &LogEnv) {
         }
     };
     if let Err(err) = done {
-        tracing::debug!("logging was set up before: {err}");
+        tracing::debug!("logging is already initialized: {err}");
     }
     if let Some(err) = refused {
         tracing::warn!(
-            "FOREST_AGENT_LOG is passed over, it is not a filter: {err}; for example: info,hyper=warn"
+            "ignoring invalid FOREST_AGENT_LOG filter: {err}; use a value such as info,hyper=warn"
         );
     }
 }

@@ -34,8 +34,8 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
 const TALKATIVE: Duration = Duration::from_secs(1);
 
-/// Runs the probe loop until the reconciler closes its channels. `running` carries the engine's pid, `status` its
-/// supervisor's status, and `seen` the observed state, which lists the peers.
+/// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
+/// supervisor's status, and `observed` the observed state, which lists the peers.
 pub async fn run(
     settings: Arc<Settings>,
     mut running: watch::Receiver<Option<u32>>,
@@ -47,7 +47,7 @@ pub async fn run(
     let (mut probe, monitor) = match (Probe::new(DEADLINE), Monitor::new(DEADLINE)) {
         (Ok(probe), Ok(monitor)) => (probe, monitor),
         (Err(err), _) | (_, Err(err)) => {
-            tracing::error!("the engine cannot be asked anything: {err}");
+            tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
             return;
         }
     };
@@ -125,7 +125,7 @@ pub async fn run(
     }
 }
 
-/// Waits until the observed state satisfies the predicate `new`.
+/// Waits until the observed state satisfies `predicate`.
 async fn news(seen: &mut watch::Receiver<Seen>, new: impl FnMut(&Seen) -> bool) {
     // An error means that the sender is gone and the prober is about to stop.
     let _ = seen.wait_for(new).await;
@@ -181,7 +181,7 @@ async fn knock(at: SocketAddr, deadline: Duration) -> Result<(), String> {
     match tokio::time::timeout(deadline, TcpStream::connect(at)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(err)) => Err(format!("TCP {port}: {err}")),
-        Err(_) => Err(format!("TCP {port}: no answer within {} s", deadline.as_secs())),
+        Err(_) => Err(format!("TCP {port}: connect timed out after {} s", deadline.as_secs())),
     }
 }
 
@@ -204,9 +204,9 @@ async fn judge(
     };
     let error = match error {
         Some(error) if sees.is_some() => {
-            Some(format!("{error}; it sees this node come from an address that its entry does not name"))
+            Some(format!("{error}; the peer sees a source address that is not in this node's registry entry"))
         }
-        None if !route => Some("it answers, and no route to it stands".to_owned()),
+        None if !route => Some("the peer is reachable but has no route to this node".to_owned()),
         error => error,
     };
     Peer { node: target.id.into(), address: target.address.to_string(), tcp, route, rtt, error, sees }

@@ -31,7 +31,7 @@ impl RemovalMarker {
         Some(self.read()?.time)
     }
 
-    /// Writes the marker durably, with `since` as the time of removal.
+    /// Writes the marker durably, with `removed_at` as the time of removal.
     pub fn note(&self, since: &str) -> Result<(), Fault> {
         let (forest_id, node_id) = self.whose();
         self.write(&Removal { forest_id, node_id, time: since.to_owned() })
@@ -41,6 +41,6 @@ impl RemovalMarker {
 /// Returns the fault that a removed node reports.
 pub fn fault(settings: &Settings, since: &str) -> Fault {
     let Settings { node, forest, .. } = settings;
-    let message = format!("{node} was taken out of forest {forest} on purpose at {since}, so no engine runs");
+    let message = format!("{node} was removed from forest {forest} at {since}, so its engine is stopped");
     Fault::new(Reason::Removed, message)
 }

@@ -52,7 +52,7 @@ impl Signals {
     /// reload.
     #[expect(
         deprecated,
-        reason = "its successor is unsafe, which this workspace forbids; a SignalFd keeps what that one asks for"
+        reason = "the replacement API is unsafe, which this workspace forbids; SignalFd meets its contract"
     )]
     pub fn listen(&self, requests: mpsc::UnboundedSender<Request>) -> io::Result<Listener> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
@@ -61,7 +61,7 @@ impl Signals {
         let stop = Arc::clone(&self.stop);
         Ok(Listener(tokio::spawn(async move {
             let Err(err) = hand_on(&queue, &mut handlers, &stop, &requests).await;
-            tracing::error!("signals are not heard any more: {err}");
+            tracing::error!(%err, "failed to read signals; SIGTERM, SIGINT and SIGHUP are no longer handled");
         })))
     }
 
@@ -152,7 +152,7 @@ async fn hand_on(
     }
 }
 
-/// Replaces this process with `program`, with the signals still blocked and `stdin` as its standard input. Returns only
+/// Replaces this process with `binary`, with the signals still blocked and `stdin` as its standard input. Returns only
 /// on failure.
 pub fn execute(program: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
     let run = || -> io::Result<Infallible> {

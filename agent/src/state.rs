@@ -63,9 +63,9 @@ impl File {
             Self::Removed => state_dir.join("removed"),
             Self::Leave => state_dir.join("leave.json"),
             Self::Restart => state_dir.join("restart.json"),
-            Self::TakeOver => state_dir.join("take-over.json"),
-            Self::EngineStarted => runtime_dir.join("engine-started.json"),
-            Self::EngineBehind => runtime_dir.join("engine-behind.json"),
+            Self::TakeOver => state_dir.join("store-import.json"),
+            Self::EngineStarted => runtime_dir.join("launch-digest.json"),
+            Self::EngineBehind => runtime_dir.join("pending-routes.json"),
             Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
         }
     }
@@ -135,7 +135,7 @@ impl<T: Kept> StateFile<T> {
             Err(err) => return Err(Fault::new(Reason::StateDir, format!("cannot read {path}: {err}"))),
         };
         let said = serde_json::from_slice::<T>(&bytes);
-        let said = said.inspect_err(|err| tracing::debug!(%path, %err, "damaged, and so says nothing")).ok();
+        let said = said.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
         let mine = (self.forest.as_str(), self.node.as_str());
         Ok(said.filter(|said| said.names().is_none_or(|names| names == mine)))
     }

@@ -18,7 +18,7 @@ impl Notifier {
 
     /// Reports that the reconciler and `/health` are running.
     pub fn ready(self) {
-        send(&[NotifyState::Ready, NotifyState::Status("converging")]);
+        send(&[NotifyState::Ready, NotifyState::Status("reconciling")]);
     }
 
     /// Pings systemd's watchdog, if it is enabled, to show that the reconciler is making progress.
@@ -58,6 +58,6 @@ pub fn status_text(step: &str, findings: &Findings) -> String {
 
 fn send(states: &[NotifyState<'_>]) {
     if let Err(err) = sd_notify::notify(states) {
-        tracing::debug!("failed to tell systemd: {err}");
+        tracing::debug!("failed to notify systemd: {err}");
     }
 }

@@ -28,11 +28,11 @@ impl Settings {
     fn text(&self, key: &str) -> String {
         let node = key.split('.').fold(&self.0, |node, part| match &node.kind {
             Kind::Map(entries) => &entries.iter().find(|(key, _)| key.name == part).expect(part).1,
-            _ => panic!("{part} is in no mapping"),
+            _ => panic!("the parent of config key {part} is not a mapping"),
         });
         match &node.kind {
             Kind::Text(text) => text.clone(),
-            _ => panic!("{key} is no text"),
+            _ => panic!("config key {key} is not a string"),
         }
     }
 }
@@ -64,7 +64,7 @@ async fn run() -> Outcome<ExitCode> {
     let settings = Settings(raw::read(&text).map_err(|problem| problem.to_string())?);
     let node = settings.text("node_id");
     if is("FAKE_EXIT", &node) {
-        return Ok(say("told to end", 78));
+        return Ok(say("exiting because FAKE_EXIT is set", 78));
     }
     let mut term = signal(SignalKind::terminate())?;
     let (state, runtime) =
@@ -76,7 +76,7 @@ async fn run() -> Outcome<ExitCode> {
     register(&settings)?;
     serve(&settings.text("listen.monitor"), varz(&settings))?;
     serve(&settings.text("listen.health"), health(&settings, engine))?;
-    say("up", 0);
+    say("fake agent is up", 0);
     term.recv().await;
     kill_process(pid(engine), Signal::TERM)?;
     Ok(ExitCode::SUCCESS)
@@ -87,7 +87,7 @@ fn is(variable: &str, node: &str) -> bool {
 }
 
 fn pid(engine: i32) -> Pid {
-    Pid::from_raw(engine).expect("a pid")
+    Pid::from_raw(engine).expect("invalid pid")
 }
 
 /// Returns the PID of the fake engine process, starting one if none is running.
@@ -113,7 +113,7 @@ fn engine(state: &Path, runtime: &Path) -> Outcome<i32> {
 
 fn register(settings: &Settings) -> Outcome<()> {
     let path = PathBuf::from(settings.text("registry"));
-    let door = FsDoor::open(path.parent().expect("a directory"), None)?;
+    let door = FsDoor::open(path.parent().expect("the path has no parent directory"), None)?;
     let owner = Owner::current("fake-agent");
     let mine = Claim {
         forest: settings.text("forest_id").parse()?,
@@ -145,7 +145,7 @@ fn health(settings: &Settings, engine: i32) -> Value {
                       "reason": "jetstream_no_leader", "output": "no leader here"}]);
     json!({
         "status": if ill { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
-        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_hour": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": settings.text("forest_id"), "node_id": node, "address": settings.text("address"),
         "uptime_seconds": 1, "step": "ready",

@@ -8,64 +8,67 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::time;
 use serde::{Deserialize, Serialize};
 
-/// How a result is printed.
+/// The output format of a command's result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// For people
+    /// Human-readable tables
     #[default]
     Table,
-    /// The same, and more: of `status`, versions, load, streams, certificates
+    /// Tables with more detail; `status` adds versions, load, streams and certificates
     Wide,
-    /// For programs; what it holds is stable
+    /// JSON with stable keys, for scripts
     Json,
-    /// The same as YAML
+    /// The JSON output, formatted as YAML
     Yaml,
 }
 
-/// What every command takes.
+/// Options that every command accepts.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Global {
-    /// Print the result in this form
-    #[arg(long, short, global = true, value_enum, value_name = "FORM", default_value_t)]
+    /// Output format
+    #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: Form,
-    /// The same as -o json
+    /// Shorthand for -o json
     #[arg(long, global = true, conflicts_with = "output")]
     pub json: bool,
-    /// Print the result alone, and not how far things are
+    /// Hide progress output
     #[arg(long, short, global = true)]
     pub quiet: bool,
-    /// Say who is asked for what, and how long the answer takes
+    /// Log each request and how long it took
     #[arg(long, short, global = true)]
     pub verbose: bool,
-    /// Ask nothing
+    /// Never prompt; assume yes for confirmations
     #[arg(long, short, global = true)]
     pub yes: bool,
-    /// The configuration file
+    /// Path of the configuration file
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
 
-/// Who may ask the NATS servers of new machines how they are, at port 8222.
+/// Who may reach the NATS monitoring port (8222) of new machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Monitoring {
-    /// Everybody
+    /// Any address
     #[default]
     Open,
-    /// The forest's own nodes
+    /// Only the forest's own nodes
     Closed,
 }
 
-/// What engines are given. Only names are arguments: everybody on a machine can read those.
+/// Environment variables and files for the engines. Values are never passed as arguments, because every local
+/// user can read those.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Gifts {
-    /// Give the engines this variable, with the value that it has here; may be repeated
+    /// Pass this variable from your environment to the engines; repeatable
     #[arg(long, value_name = "NAME")]
     pub env: Vec<String>,
-    /// Give them those in this file of NAME=value lines, which only you can read
+    /// Pass the variables in this file of NAME=value lines to the engines; only you may have access to the
+    /// file
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
-    /// Give NimsForest its forest.yaml, and, repeated, each file that this names
+    /// Copy this file to the nodes for NimsForest: its forest.yaml, and each file that forest.yaml refers to;
+    /// repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
 }
@@ -89,11 +92,12 @@ impl Gifts {
     }
 }
 
-/// `--timeout`
+/// The `--timeout` option.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Timeout {
-    /// Wait this long for the nodes to be healthy: 60s; of machines of a provider, 15m for new ones, 5m for each upgrade
-    #[arg(long = "timeout", value_name = "TIME", value_parser = patience)]
+    /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and
+    /// 5m for each upgraded node)
+    #[arg(long = "timeout", value_name = "DURATION", value_parser = patience)]
     pub limit: Option<Duration>,
 }
 
@@ -101,7 +105,7 @@ pub struct Timeout {
 fn patience(text: &str) -> Result<Duration, String> {
     match time::span(text)? {
         limit if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&limit) => Ok(limit),
-        _ => Err("between 1s and 1h".to_owned()),
+        _ => Err("the timeout must be between 1s and 1h".to_owned()),
     }
 }
 
@@ -113,19 +117,21 @@ impl Timeout {
     }
 }
 
-/// Programs that nodes run.
+/// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Programs {
-    /// forest-agent; else beside morpheus, else in PATH
+    /// Path of forest-agent (default: next to morpheus, then in PATH)
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
-    /// nats-server; else as configured, else in PATH, else morpheus offers to download it
+    /// Path of nats-server (default: from the configuration, then in PATH; otherwise morpheus offers to
+    /// download it)
     #[arg(long, value_name = "FILE", conflicts_with = "forest_binary")]
     pub engine_binary: Option<PathBuf>,
-    /// NimsForest, in place of nats-server; of local nodes only one
+    /// Path of NimsForest, to run instead of nats-server; a local forest is then limited to one node
     #[arg(long, value_name = "FILE")]
     pub forest_binary: Option<PathBuf>,
-    /// Machines that you have, as ssh is told: of a forest of `plant ssh`; else those of the configuration
+    /// SSH destination of an existing machine, for a forest created with `plant ssh`; repeatable (default:
+    /// the machines in the configuration)
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
 }
@@ -145,7 +151,7 @@ const MAX_NAME: usize = 40;
 pub(crate) fn forest_name(text: &str) -> Result<ForestId, String> {
     let name: ForestId = text.parse().map_err(|err: forest_core::id::IdError| err.to_string())?;
     if text.len() > MAX_NAME {
-        return Err(format!("a forest's name has at most {MAX_NAME} characters, this one {}", text.len()));
+        return Err(format!("a forest name may have at most {MAX_NAME} characters, but this one has {}", text.len()));
     }
     Ok(name)
 }

@@ -83,12 +83,12 @@ impl Refusal {
         let exit = match self.clap.print() {
             _ if self.clap.use_stderr() => {
                 if lacks_a_forest(&self.clap) {
-                    ui::note("\nwhich forests there are, and how to make one: morpheus list", "\n");
+                    ui::note("\nto see the existing forests, run `morpheus list`", "\n");
                 }
                 Exit::Usage
             }
             Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
-                ui::note(&format!("error: cannot write to standard output: {err}"), "\n");
+                ui::note(&format!("error: failed to write to standard output: {err}"), "\n");
                 Exit::Failed
             }
             _ => Exit::Done,

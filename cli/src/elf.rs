@@ -68,10 +68,10 @@ pub(crate) struct Needs {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ElfError {
     /// The file is not a 64-bit ELF executable, or is corrupt.
-    #[error("is no executable of Linux: {0}")]
+    #[error("is not a Linux executable: {0}")]
     NotElf(String),
     /// The architecture is unsupported. Holds the ELF machine number.
-    #[error("is for machines that are not known here (ELF machine {0})")]
+    #[error("is built for an unsupported CPU architecture (ELF machine {0})")]
     Machine(u16),
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
     let endian = header.endian()?;
     let kind = header.e_type(endian);
     if kind != ET_EXEC && kind != ET_DYN {
-        return Err(ElfError::NotElf("it is an object file, or a core".to_owned()));
+        return Err(ElfError::NotElf("it is an object file or a core dump".to_owned()));
     }
     let architecture = match header.e_machine(endian) {
         EM_X86_64 => Architecture::X86,

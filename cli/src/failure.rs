@@ -51,9 +51,9 @@ impl Failure {
         Self { reason, message: message.into() }
     }
 
-    /// Reports an I/O error on a local file. `doing` is the verb for the failed operation on `path`.
+    /// Reports an I/O error on a local file. `operation` is the verb for what failed on `path`.
     pub fn state(doing: &str, path: &Path, err: &io::Error) -> Self {
-        Self::new(Reason::LocalState, format!("cannot {doing} {}: {err}", path.display()))
+        Self::new(Reason::LocalState, format!("failed to {doing} {}: {err}", path.display()))
     }
 
     /// Reports that `name` is not among the `known` forests, nodes or users, depending on `reason`.
@@ -66,21 +66,21 @@ impl Failure {
         let near = forest_core::suggest::nearest(name, known.iter().map(String::as_str));
         let near = near.map(|near| format!(" (did you mean `{}`?)", plain::line(near))).unwrap_or_default();
         let known = match known.is_empty() {
-            true => "there is none".to_owned(),
-            false => format!("known: {}", plain::line(&known.join(", "))),
+            true => format!("there are no {kind}s"),
+            false => format!("known {kind}s: {}", plain::line(&known.join(", "))),
         };
-        Self::new(reason, format!("no {kind} `{}`{near}; {known}", name.escape_default()))
+        Self::new(reason, format!("{kind} `{}` not found{near}; {known}", name.escape_default()))
     }
 
     /// Reports that the operating system could not provide a thread or a file descriptor.
-    #[expect(clippy::needless_pass_by_value, reason = "so that map_err takes it by name")]
+    #[expect(clippy::needless_pass_by_value, reason = "allows passing the function directly to map_err")]
     pub fn no_runtime(err: io::Error) -> Self {
-        Self::new(Reason::LocalState, format!("cannot start: {err}"))
+        Self::new(Reason::LocalState, format!("failed to start the async runtime: {err}"))
     }
 
     /// Reports that the command panicked. The panic message has already been printed.
     pub(crate) fn broken() -> Self {
-        Self::new(Reason::LocalState, "this is a fault of morpheus itself: please report what is said above")
+        Self::new(Reason::LocalState, "internal error in morpheus; please report it as a bug, with the panic message above")
     }
 
     /// Returns the exit code that corresponds to the reason.

@@ -34,7 +34,7 @@ pub(crate) fn make_dir(path: &Path) -> Result<(), Failure> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|err| Failure::state("make the directory", path, &err))
+        .map_err(|err| Failure::state("create the directory", path, &err))
 }
 
 /// Removes a directory recursively. A missing directory is not an error.

@@ -16,9 +16,9 @@ pub(crate) fn is_as_ever(name: &str, states: &[(&str, Registry)]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if !path.exists() {
         std::fs::write(&path, &found).unwrap();
-        panic!("{} was missing, and is written: look into it", path.display());
+        panic!("golden file {} was missing and has been created; review it", path.display());
     }
     let due = std::fs::read_to_string(path).unwrap();
     let differs = due.lines().zip(found.lines()).position(|(due, found)| due != found);
-    assert!(due == found, "{name} differs from line {:?} on:\n{found}", differs.map(|line| line + 1));
+    assert!(due == found, "golden file {name} differs at line {:?}; actual contents:\n{found}", differs.map(|line| line + 1));
 }

@@ -7,7 +7,7 @@
     unreachable_pub,
     missing_docs,
     clippy::missing_errors_doc,
-    reason = "nobody outside calls it: a name that says all needs no words"
+    reason = "the crate has no external users, and self-explanatory items need no docs"
 )]
 
 mod args;

@@ -6,7 +6,7 @@ use std::path::Path;
 use forest_core::id::ForestId;
 
 const FIRST: [&str; 16] = [
-    "amber", "autumn", "calm", "deep", "early", "gentle", "golden", "green", "hidden", "misty", "mossy",
+    "amber", "autumn", "clear", "deep", "early", "gentle", "golden", "green", "hidden", "misty", "mossy",
     "quiet", "silver", "sunny", "wild", "young",
 ];
 const SECOND: [&str; 16] = [
@@ -30,7 +30,7 @@ pub(crate) fn fresh(seed: u64, taken: impl Fn(&ForestId) -> bool) -> ForestId {
         })
         .filter_map(|name| name.parse().ok())
         .find(|name| !taken(name))
-        .expect("there are more names than forests")
+        .expect("the sequence of names is infinite, so a free one exists")
 }
 
 /// Derives a seed from a forest's name and its state directory (FNV-1a).

@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(text(said), "a\\u{1b}]0;x\\u{7}b c\\u{9b}2J\\u{202e}d\\u{d}\nä 木 👩\u{200d}💻");
         assert_eq!(text("\u{1b}[31;1mred\u{1b}[0m \u{1b}[2J\u{1b}"), "red \\u{1b}[2J\\u{1b}");
         assert!(matches!(text("plain\n"), Cow::Borrowed(_)));
-        assert_eq!(line("said\r\nerror: nothing\u{2028}\n"), "said error: nothing");
+        assert_eq!(line("first\r\nerror: nothing\u{2028}\n"), "first error: nothing");
     }
 
     proptest! {
@@ -98,7 +98,7 @@ mod tests {
             let harmless = |c: char| c == '\n' || !is_obeyed(c);
             prop_assert!(text(&said).chars().all(harmless));
             prop_assert!(!text(&line(&said)).contains('\n'));
-            let value = serde_json::json!({"said": said});
+            let value = serde_json::json!({"text": said});
             let shown = json(&format!("{value:#}")).into_owned();
             prop_assert!(shown.chars().all(harmless));
             prop_assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), value);

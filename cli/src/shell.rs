@@ -30,7 +30,7 @@ mod tests {
         let chars: Vec<char> = ('\u{1}'..='\u{ff}').chain(more).collect();
         let bytes: BTreeSet<u8> = chars.iter().flat_map(|c| c.to_string().into_bytes()).collect();
         let all = (1..=0xf4).filter(|byte| ![0xc0, 0xc1].contains(byte)).collect();
-        assert_eq!(bytes, all, "every byte that text can have");
+        assert_eq!(bytes, all, "the sample must cover every byte that can occur in UTF-8");
         let mut words: Vec<String> =
             chars[..0xff].iter().flat_map(|c| [c.to_string(), format!("a{c}b'")]).collect();
         words.extend(chars.chunks(5000).map(|many| many.iter().collect()));

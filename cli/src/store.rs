@@ -35,7 +35,7 @@ pub struct Store {
 
 impl Store {
     /// Opens the registry of the local forests, creating its directory if needed. Local writers take turns through the
-    /// `queue` lock. Data that the registry has lost is restored from `copies`, the caches of local nodes, including
+    /// `queue` lock. Data that the registry has lost is restored from `node_caches`, the caches of local nodes, including
     /// stopped ones.
     pub fn local(registry: &Path, queue: &Path, copies: Vec<Registry>) -> Result<Self, Failure> {
         files::make_dir(registry.parent().unwrap_or(Path::new("/")))?;
@@ -209,7 +209,7 @@ pub fn rehearse(door: &dyn Door) -> Result<(), Failure> {
     for path in [&options.files.file, &options.files.last_good] {
         match door.remove(path) {
             Err(err) if err.kind != Kind::NotFound => {
-                tracing::warn!(err = chain(&err), "a file stays on the share");
+                tracing::warn!(err = chain(&err), "failed to delete a scratch file from the share");
             }
             _ => {}
         }

@@ -23,15 +23,15 @@ fn every_parser_stays_within_time_and_memory_limits() {
     for (name, read) in readers::ALL {
         let files = fs::read_dir(corpus.join(name)).unwrap().map(|entry| entry.unwrap().path());
         let seeds: Vec<_> = files.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect();
-        assert!(!seeds.is_empty(), "{name} has no corpus");
+        assert!(!seeds.is_empty(), "parser {name} has no corpus");
         for (what, bytes) in seeds.iter().chain(&bombs) {
             let (before, begun) = (memory("VmRSS:"), Instant::now());
             // Reset the peak memory counter to the current usage.
             fs::write("/proc/self/clear_refs", "5").unwrap();
             read(bytes);
             let (taken, took) = (memory("VmHWM:").saturating_sub(before), begun.elapsed());
-            assert!(taken <= MOST_MEMORY, "{name} takes {} MiB for {what}", taken >> 20);
-            assert!(took <= LONGEST, "{name} takes {took:?} for {what}");
+            assert!(taken <= MOST_MEMORY, "parser {name} used {} MiB for input {what}", taken >> 20);
+            assert!(took <= LONGEST, "parser {name} took {took:?} for input {what}");
         }
     }
 }

@@ -6,7 +6,7 @@ use forest_core::secret::Secret;
 use crate::plan::UserData;
 
 /// A `write-out` format that prints the URL to stderr on failure, because curl's own message omits it.
-const COMPLAINT: &str = r"%{onerror}%{stderr}forest-agent was not fetched from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
+const COMPLAINT: &str = r"%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
 
 /// Returns the content of the curl config file.
 pub(crate) fn config(plan: &UserData) -> Secret {

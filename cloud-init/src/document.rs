@@ -18,7 +18,7 @@ const CHECKSUM: &str = "/run/forest-plant/agent.sha256";
 const FETCHED: &str = "/usr/local/bin/forest-agent.new";
 const AGENT: &str = "/usr/local/bin/forest-agent";
 const HEAD: &str =
-    "#cloud-config\n# Puts forest-agent on this machine and starts it; the agent does the rest.\n";
+    "#cloud-config\n# Installs and starts forest-agent, which sets up the rest of the node.\n";
 
 /// The commands that cloud-init runs as one `sh` script. `set -e` stops the script at the first failure.
 const COMMANDS: [&[&str]; 7] = [
@@ -71,7 +71,7 @@ enum Content<'a> {
     Word(DoubleQuoted<&'a str>),
 }
 
-/// Renders the user data for `plan`.
+/// Renders the user data for `inputs`.
 pub(crate) fn render(plan: &UserData) -> Result<Secret, RenderError> {
     let file = |path, content| File { path, permissions: DoubleQuoted("0600"), content };
     let lines = |text| Content::Lines(LitStr(text));

@@ -89,7 +89,7 @@ pub enum RenderError {
     #[error("the share's source {0}")]
     Source(&'static str),
     /// A download URL is invalid.
-    #[error("the URL of the {what} {problem}")]
+    #[error("the download URL of the {what} {problem}")]
     Url {
         /// The binary that the URL is for.
         what: &'static str,
@@ -97,10 +97,10 @@ pub enum RenderError {
         problem: &'static str,
     },
     /// The user data has this many characters, which exceeds the providers' limit.
-    #[error("the user-data is {0} characters long, and {LONGEST_USER_DATA} are the most")]
+    #[error("the cloud-init user data is {0} characters long, but the limit is {LONGEST_USER_DATA}")]
     TooLong(usize),
     /// The YAML could not be written.
-    #[error("the user-data cannot be written as YAML")]
+    #[error("failed to serialize the cloud-init user data as YAML")]
     Yaml(#[from] WriteError),
 }
 
@@ -130,9 +130,9 @@ fn password(text: &str) -> Result<(), RenderError> {
     let problem = if text.is_empty() {
         "is empty"
     } else if text.len() > LONGEST_PASSWORD {
-        "is longer than the 512 bytes that cifs takes"
+        "exceeds the CIFS limit of 512 bytes"
     } else if text.contains(['\0', '\n']) || text.ends_with('\r') {
-        "is not one line of text"
+        "must be a single line of text"
     } else {
         return Ok(());
     };
@@ -143,9 +143,9 @@ fn username(text: &str) -> Result<(), RenderError> {
     let problem = if text.is_empty() {
         "is empty"
     } else if text.contains([',', '%', ':']) {
-        "holds a comma, a percent sign or a colon, which neither a mount option nor HTTP carries"
+        "contains a comma, a percent sign or a colon, which mount options or HTTP authentication do not allow"
     } else if text.chars().any(char::is_control) {
-        "holds a control character"
+        "contains a control character"
     } else {
         return Ok(());
     };
@@ -154,9 +154,9 @@ fn username(text: &str) -> Result<(), RenderError> {
 
 fn source(text: &str) -> Result<(), RenderError> {
     let problem = if !text.starts_with("//") {
-        "does not begin with two slashes"
+        "must start with two slashes"
     } else if text.chars().any(char::is_control) {
-        "holds a control character"
+        "contains a control character"
     } else {
         return Ok(());
     };
@@ -166,7 +166,7 @@ fn source(text: &str) -> Result<(), RenderError> {
 /// Requires HTTPS for the agent's URL, because the agent verifies everything else.
 fn https(url: &Url) -> Result<(), RenderError> {
     if url.scheme() != "https" {
-        return Err(RenderError::Url { what: "agent", problem: "is not https" });
+        return Err(RenderError::Url { what: "agent", problem: "must use https" });
     }
     bare("agent", url)
 }
@@ -175,7 +175,7 @@ fn bare(what: &'static str, url: &Url) -> Result<(), RenderError> {
     if !url.username().is_empty() || url.password().is_some() {
         return Err(RenderError::Url {
             what,
-            problem: "bears a user name or password, which belong elsewhere",
+            problem: "must not contain a user name or password",
         });
     }
     Ok(())

@@ -26,7 +26,7 @@ pub enum AddressError {
         hint: &'static str,
     },
     /// The address does not identify a host, because it is unspecified, multicast or broadcast.
-    #[error("`{0}` is {1}, not the address of a node")]
+    #[error("`{0}` is {1}, and cannot be a node's address")]
     NoHost(IpAddr, &'static str),
 }
 
@@ -58,8 +58,8 @@ impl Class {
             Self::UniqueLocalV6 => "unique-local IPv6",
             Self::PublicV4 => "public IPv4",
             Self::PrivateV4 => "private IPv4",
-            Self::LinkLocal => "of one link only",
-            Self::Loopback => "of this host only",
+            Self::LinkLocal => "link-local",
+            Self::Loopback => "loopback",
         }
     }
 }
@@ -139,13 +139,13 @@ impl FromStr for Address {
 
 fn hint(text: &str) -> &'static str {
     if text.is_empty() {
-        " but empty"
+        ": the value is empty"
     } else if text.contains('/') {
-        ": leave out the prefix length behind the slash"
+        ": remove the slash and the prefix length"
     } else if text.contains('%') {
-        ": leave out the zone behind the percent sign"
+        ": remove the percent sign and the zone"
     } else if text.starts_with('[') {
-        ": leave out the brackets and the port"
+        ": remove the brackets and the port"
     } else {
         ""
     }

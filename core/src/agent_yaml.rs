@@ -30,25 +30,25 @@ pub const VOCABULARY: Vocabulary = Vocabulary {
         ("witness.download", Download::KEYS),
         ("witness.listen", ServerListen::KEYS),
         ("listen", Listen::KEYS),
-        ("outside", ServerListen::KEYS),
+        ("ingress", ServerListen::KEYS),
         ("firewall", Firewall::KEYS),
     ],
-    nothing: "write at least forest_id and node_id",
+    nothing: "set at least forest_id and node_id",
     instead,
 };
 
 fn instead(key: &str) -> Option<&'static str> {
     matches!(key, "password" | "password2" | "pass")
-        .then_some("put the password into a file of its own, mode 0600, and name that in share.password_file")
+        .then_some("write the password to a separate file with mode 0600, and set share.password_file to it")
 }
 
 /// Defines one mapping of the file. A `None` field is omitted, so the agent uses its default.
 macro_rules! mapping {
-    ($(#[$about:meta])* $name:ident { $($(#[$said:meta])* $key:ident: $value:ty,)* }) => {
-        $(#[$about])*
+    ($(#[$attr:meta])* $name:ident { $($(#[$field_attr:meta])* $key:ident: $value:ty,)* }) => {
+        $(#[$attr])*
         #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
         pub struct $name {
-            $($(#[$said])* #[serde(skip_serializing_if = "is_none")] pub $key: $value,)*
+            $($(#[$field_attr])* #[serde(skip_serializing_if = "is_none")] pub $key: $value,)*
         }
 
         impl $name {
@@ -63,12 +63,12 @@ fn is_none(value: &impl Serialize) -> bool {
     serde_json::to_value(value).is_ok_and(|value| value.is_null())
 }
 
-#[expect(clippy::ref_option, reason = "serde gives the field so")]
+#[expect(clippy::ref_option, reason = "serde passes the field by reference")]
 fn on_one_line<S: Serializer>(download: &Option<Download>, to: S) -> Result<S::Ok, S::Error> {
     download.clone().map(FlowMap).serialize(to)
 }
 
-#[expect(clippy::ref_option, reason = "serde gives the field so")]
+#[expect(clippy::ref_option, reason = "serde passes the field by reference")]
 fn a_line_each<S: Serializer>(files: &Option<Vec<File>>, to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(files.iter().flatten().cloned().map(FlowMap))
 }
@@ -135,7 +135,7 @@ mapping! {
         /// Path of the engine binary.
         binary: Option<PathBuf>,
         /// Download source of the engine binary.
-        #[serde(serialize_with = "on_one_line")]
+        #[serde(serialize_with = "serialize_flow_map")]
         download: Option<Download>,
         /// The standby nats-server, which runs while NimsForest is not active on this node.
         server: Option<Server>,
@@ -152,7 +152,7 @@ mapping! {
         /// Command-line arguments for the engine.
         args: Option<Vec<String>>,
         /// NimsForest's forest.yaml and the files that it references.
-        #[serde(serialize_with = "a_line_each")]
+        #[serde(serialize_with = "serialize_flow_maps")]
         files: Option<Vec<File>>,
     }
 }
@@ -175,7 +175,7 @@ mapping! {
         /// Path of the standby server's binary.
         binary: Option<PathBuf>,
         /// Download source of the standby server's binary.
-        #[serde(serialize_with = "on_one_line")]
+        #[serde(serialize_with = "serialize_flow_map")]
         download: Option<Download>,
     }
 }
@@ -186,7 +186,7 @@ mapping! {
         /// Path of the witness binary.
         binary: Option<PathBuf>,
         /// Download source of the witness binary.
-        #[serde(serialize_with = "on_one_line")]
+        #[serde(serialize_with = "serialize_flow_map")]
         download: Option<Download>,
         /// Listen addresses of the witness.
         listen: Option<ServerListen>,
@@ -251,7 +251,7 @@ impl AgentYaml {
         }
     }
 
-    /// Sets the engine and the witness download. If `closed` is true, only peers may reach the engine's monitoring
+    /// Sets the engine and the witness download. If `peers_only` is true, only peers may reach the engine's monitoring
     /// port.
     #[must_use]
     pub fn with_programs(self, engine: Engine, witness: Option<Download>, closed: bool) -> Self {

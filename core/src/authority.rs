@@ -30,7 +30,7 @@ pub const NO_CA_REMEDY: &str = "a forest that was created with NimsForest has no
 
 /// Error returned when a certificate cannot be generated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a certificate cannot be made: {0}")]
+#[error("failed to generate a certificate: {0}")]
 pub struct Unmade(String);
 
 impl From<rcgen::Error> for Unmade {
@@ -165,8 +165,8 @@ mod tests {
         let term = Term::of(at(0), LIFETIME);
         assert_eq!(term.until, at(90));
         assert!(!term.is_due(at(0)) && !term.is_due(at(59)) && term.is_due(at(60)));
-        assert!(!term.is_due(at(-1)), "valid from a day before");
-        assert!(term.is_due(at(-2)), "nobody takes it yet");
+        assert!(!term.is_due(at(-1)), "certificates are backdated by one day");
+        assert!(term.is_due(at(-2)), "the certificate is not valid yet");
     }
 
     #[test]

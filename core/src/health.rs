@@ -263,7 +263,7 @@ pub struct PerCheck<T>([T; CheckName::ALL.len()]);
 pub type Checks = PerCheck<Check>;
 
 impl<T> PerCheck<T> {
-    /// Creates the values by calling `of` for each check.
+    /// Creates the values by calling `value_for` for each check.
     pub fn new(of: impl FnMut(CheckName) -> T) -> Self {
         Self(CheckName::ALL.map(of))
     }
@@ -306,12 +306,12 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
         let mut found = BTreeMap::<String, Value>::deserialize(from)?;
         let mut each = Vec::new();
         for name in CheckName::ALL {
-            let one = found.remove(name.as_str()).ok_or_else(|| D::Error::custom(format!("no {name}")))?;
+            let one = found.remove(name.as_str()).ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
             let [one] = serde_json::from_value::<[T; 1]>(one)
                 .map_err(|err| D::Error::custom(format!("{name}: {err}")))?;
             each.push(one);
         }
-        each.try_into().map(Self).map_err(|_| D::Error::custom("not one for each check"))
+        each.try_into().map(Self).map_err(|_| D::Error::custom("expected one result per check"))
     }
 }
 

@@ -18,10 +18,10 @@ pub enum IdError {
     #[error("an id cannot be empty")]
     Empty,
     /// The string is longer than 63 bytes.
-    #[error("`{0}` is {len} characters long, and an id has at most {MAX_LEN}", len = .0.chars().count())]
+    #[error("`{0}` is {len} characters long, but the limit for an id is {MAX_LEN}", len = .0.chars().count())]
     TooLong(String),
     /// A character outside `[a-z0-9-]`, or a hyphen at either end.
-    #[error("`{id}` is not an id: {found} at position {at}; ids are made of a-z, 0-9 and, inside, hyphens")]
+    #[error("`{id}` is not a valid id: {found} at position {at}; use only a-z, 0-9 and inner hyphens")]
     Character {
         /// The rejected input.
         id: String,
@@ -41,8 +41,8 @@ fn check(text: &str) -> Result<(), IdError> {
         let at = index + 1;
         let found = match c {
             'a'..='z' | '0'..='9' => continue,
-            '-' if at == 1 => "a hyphen at the start".to_owned(),
-            '-' if at == last => "a hyphen at the end".to_owned(),
+            '-' if at == 1 => "a leading hyphen".to_owned(),
+            '-' if at == last => "a trailing hyphen".to_owned(),
             '-' => continue,
             'A'..='Z' => format!("the capital letter `{c}`"),
             c => format!("the character {c:?}"),
@@ -119,7 +119,7 @@ mod tests {
         let err = |text: &str| text.parse::<NodeId>().unwrap_err().to_string();
         assert_eq!(err(""), "an id cannot be empty");
         assert!(err("Grove").contains("the capital letter `G` at position 1"));
-        assert!(err("grove-").contains("a hyphen at the end at position 6"));
+        assert!(err("grove-").contains("a trailing hyphen at position 6"));
         assert!(err("grove/../x").contains("'/' at position 6"));
         assert!(err(&"a".repeat(64)).contains("64 characters long"));
     }

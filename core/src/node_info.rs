@@ -9,18 +9,18 @@ use crate::id::{ForestId, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeInfoError {
     /// The file is not valid JSON, or is truncated.
-    #[error("not JSON: {0}")]
+    #[error("invalid JSON: {0}")]
     Syntax(String),
     /// The file is valid JSON but not an object.
-    #[error("no object but {0}")]
+    #[error("expected a JSON object, found {0}")]
     Shape(&'static str),
 }
 
-/// Returns the desired content of node-info.json, or `None` if `found` already has the right ids. Other keys are
+/// Returns the desired content of node-info.json, or `None` if `existing` already has the right ids. Other keys are
 /// preserved in their order.
 ///
 /// # Errors
-/// Returns [`NodeInfoError`] if `found` is not a JSON object. The caller should then log the error and write [`fresh`]
+/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write [`fresh`]
 /// instead.
 pub fn updated(found: &str, forest: &ForestId, node: &NodeId) -> Result<Option<String>, NodeInfoError> {
     let mut object = match serde_json::from_str(found) {

@@ -22,7 +22,7 @@ pub struct Stat {
 /// Fails if the file cannot be read or parsed, for example because the process does not exist.
 pub fn stat(pid: u32) -> io::Result<Stat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    parse(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown form of stat"))
+    parse(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
 }
 
 fn parse(text: &str) -> Option<Stat> {

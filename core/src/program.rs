@@ -74,10 +74,10 @@ pub struct Sha256(pub [u8; 32]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotSha256 {
     /// The string has this many characters instead of 64.
-    #[error("has {0} characters, and a sha256 has 64")]
+    #[error("has {0} characters, but a SHA-256 digest has 64")]
     Length(usize),
     /// The string contains a character that is not a hexadecimal digit.
-    #[error("holds a character other than 0-9 and a-f")]
+    #[error("contains a character other than 0-9 and a-f")]
     Digit,
 }
 

@@ -45,347 +45,444 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// Nothing has been looked at yet.
-    Starting = "starting", "wait: the agent has just started";
-    /// The last look is older than three intervals and the longest that one takes.
-    Stale = "stale", "look into the agent's log: what it waits for is said there";
+    /// No check has completed yet.
+    Starting = "starting", "wait for the agent to finish starting";
+    /// The last check is older than three poll intervals plus the maximum duration of a check.
+    Stale = "stale", "check the agent's log to see what it is blocked on";
 
-    /// The configuration cannot be read.
-    ConfigUnreadable = "config_unreadable", "run with sudo, or name another file with --config";
-    /// The configuration is not valid.
-    ConfigInvalid = "config_invalid", "put right what the message names";
+    /// The configuration file cannot be read.
+    ConfigUnreadable = "config_unreadable", "run with sudo, or pass another file with --config";
+    /// The configuration is invalid.
+    ConfigInvalid = "config_invalid", "fix the reported setting";
 
-    /// No interface has an address that `auto` takes.
+    /// No network interface has an address that `address: auto` can use.
     AddressNone = "address_none", "set `address` in agent.yaml";
 
-    /// The kernel has no cifs file system.
-    ShareNoCifs = "share_no_cifs", "install the kernel's cifs module (Ubuntu: linux-modules-extra), then wait";
-    /// The share's host has no address.
-    ShareNameNotResolved = "share_name_not_resolved", "check the host in share.source, and this machine's DNS";
-    /// TCP 445 does not answer.
-    ShareUnreachable = "share_unreachable", "let TCP 445 out to the share's host, and enable SMB there";
-    /// The server refused user name or password.
-    ShareWrongPassword = "share_wrong_password", "put the right password into share.password_file";
-    /// The server has no share or directory of that name.
+    /// The kernel does not support the cifs file system.
+    ShareNoCifs = "share_no_cifs",
+        "install the cifs kernel module (Ubuntu: linux-modules-extra); the agent retries automatically";
+    /// The share's host name cannot be resolved.
+    ShareNameNotResolved = "share_name_not_resolved",
+        "check the host in share.source, and this machine's DNS";
+    /// The share's host does not respond on TCP port 445.
+    ShareUnreachable = "share_unreachable",
+        "allow outbound TCP 445 to the share's host, and enable SMB on that host";
+    /// The SMB server rejected the user name or password.
+    ShareWrongPassword = "share_wrong_password", "write the correct password to share.password_file";
+    /// The SMB server has no share or directory with that name.
     ShareNotFound = "share_not_found", "check the path in share.source";
-    /// The server takes no more connections of this user.
-    ShareConnections = "share_connections", "close connections of that user, or give this node a sub-account of its own; the agent goes on by itself";
-    /// The server does not encrypt.
-    ShareNoEncryption = "share_no_encryption", "enable SMB encryption at the server, or take `seal` out of share.options where the way there is trusted";
-    /// No name may begin with a dot on the share.
-    ShareDotNames = "share_dot_names", "let names that begin with .registry through at the server (Samba: `veto files`)";
-    /// The server let us in and then refused, or this process may not mount.
-    SharePermission = "share_permission", "run the agent as root, and give the share's user the right to write";
+    /// The SMB server's connection limit for this user has been reached.
+    ShareConnections = "share_connection_limit",
+        "close some of that user's connections, or give this node its own sub-account; the agent retries \
+         automatically";
+    /// The SMB server does not support encryption.
+    ShareNoEncryption = "share_no_encryption",
+        "enable SMB encryption on the server, or remove `seal` from share.options if the network is trusted";
+    /// The share rejects file names that start with a dot.
+    ShareDotNames = "share_dot_names",
+        "allow file names that start with .registry on the server (Samba: `veto files`)";
+    /// The SMB server denied access after login, or this process is not permitted to mount.
+    SharePermission = "share_permission", "run the agent as root, and give the share's user write access";
     /// The password file is missing, unreadable or empty.
-    SharePasswordFile = "share_password_file", "write the password into share.password_file, mode 0600";
-    /// mount(2) refused for another reason.
-    ShareMountFailed = "share_mount_failed", "look into the kernel's log (dmesg) for CIFS messages";
-    /// The mount stands and does not answer in time.
-    ShareHung = "share_hung", "check the share's server; the agent goes on by itself when it answers";
-    /// The mount stands and answers with errors; it is being mounted anew.
-    ShareDead = "share_dead", "wait: the agent mounts it again";
+    SharePasswordFile = "share_password_file", "write the password to share.password_file, with mode 0600";
+    /// mount(2) failed for another reason.
+    ShareMountFailed = "share_mount_failed", "check the kernel log (dmesg) for CIFS messages";
+    /// The share is mounted but does not respond in time.
+    ShareHung = "share_hung", "check the SMB server; the agent resumes automatically when it responds";
+    /// The share is mounted but returns errors, and is being remounted.
+    ShareDead = "share_dead", "wait for the agent to remount the share";
     /// Nothing is mounted at the mountpoint.
-    ShareNotMounted = "share_not_mounted", "start the agent (forest-agent run), which mounts it";
+    ShareNotMounted = "share_not_mounted", "start the agent (forest-agent run), which mounts the share";
 
-    /// registry.json is not there.
-    RegistryMissing = "registry_missing", "let the laptop make it (morpheus plant), or put it back";
+    /// registry.json does not exist.
+    RegistryMissing = "registry_missing", "create it with morpheus plant, or restore it";
     /// registry.json cannot be parsed.
-    RegistryCorrupt = "registry_corrupt", "wait: the last good copy is put back after the stale limit";
+    RegistryCorrupt = "registry_corrupt",
+        "wait for the agent to restore the last good copy, which it does once the file has stayed corrupt \
+         for the stale timeout";
     /// registry.json cannot be parsed and no good copy exists.
-    RegistryNoCopy = "registry_no_copy", "put a good registry.json in place";
-    /// A corrupt copy has been set aside.
-    RegistryQuarantined = "registry_quarantined", "look at the corrupt copy, then delete it";
-    /// What the nodes share says less than before: another program dropped what it does not know, or an old copy was put back.
-    RegistryBehind = "registry_behind", "wait: the agents put back what is missing";
-    /// The registry or the forest's secrets on the share have a format that this build cannot read. The file is left unchanged, and running servers continue.
+    RegistryNoCopy = "registry_no_copy", "restore a valid registry.json";
+    /// A corrupt copy of the registry has been quarantined.
+    RegistryQuarantined = "registry_quarantined", "inspect the quarantined copy, then delete it";
+    /// The registry or the cluster record has lost data: another program dropped keys that it does not know,
+    /// or an old copy was restored.
+    RegistryBehind = "registry_rolled_back", "wait for the agents to restore the missing data";
+    /// The registry or the cluster record on the share has a format that this build cannot read. The file is
+    /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
     /// registry.json or its directory cannot be read.
     RegistryUnreadable = "registry_unreadable", "check the path and its permissions";
-    /// The registry's file system does not answer in time.
-    RegistryHung = "registry_hung", "check the file system the registry lies on";
-    /// The registry's server cannot be reached, or is not trusted.
-    RegistryUnreachable = "registry_unreachable", "check registry.url, this machine's network and the server's certificate";
-    /// The registry's server refuses user name or password.
+    /// The registry's file system does not respond in time.
+    RegistryHung = "registry_hung", "check the file system that holds the registry";
+    /// The registry's WebDAV server is unreachable, or its certificate is not trusted.
+    RegistryUnreachable = "registry_unreachable",
+        "check registry.url, this machine's network and the server's certificate";
+    /// The registry's WebDAV server rejected the user name or password.
     RegistryWrongPassword = "registry_wrong_password", "check registry.username and registry.password";
-    /// The registry's server does not do what keeps updates from being lost.
-    RegistryServerUnfit = "registry_server_unfit", "serve the directory by another WebDAV server: docs/registry.md tells which were tried";
+    /// The registry's WebDAV server lacks the guarantees that prevent lost updates.
+    RegistryServerUnfit = "registry_server_unsupported",
+        "serve the directory with another WebDAV server; docs/registry.md lists the tested ones";
     /// The registry's file system is full.
-    RegistryFull = "registry_full", "free space on the share";
-    /// The registry's file system refuses writes.
+    RegistryFull = "registry_full", "free up space on the share";
+    /// The registry's file system is read-only.
     RegistryReadOnly = "registry_read_only", "make the share writable for this user";
-    /// Another holder keeps the lease for longer than a waiter waits.
-    RegistryLeaseHeld = "registry_lease_held", "look at the holder that the message names";
-    /// A write to the registry failed otherwise.
-    RegistryWrite = "registry_write", "look at the message; the agent tries again";
-    /// The registry does not know this forest.
-    ForestUnknown = "forest_unknown", "check that laptop and node use the same directory of the share";
-    /// This node's entry is not there yet.
-    EntryMissing = "entry_missing", "wait: the agent writes it";
-    /// This node's entry is not as it should be yet.
-    EntryDiffers = "entry_differs", "wait: the agent puts it right";
-    /// A live node of another instance has this id.
-    IdConflict = "id_conflict", "give one of the two nodes another node_id";
-    /// A live node of another id has this address.
-    AddressConflict = "address_conflict", "give one of the two nodes another address";
-    /// The node has been taken out on purpose.
-    Removed = "removed", "to bring it back: forest-agent rejoin, on that node";
+    /// Another process held the registry lease until the wait for it timed out.
+    RegistryLeaseHeld = "registry_lease_held", "check the process that holds the lease";
+    /// A write to the registry failed for another reason.
+    RegistryWrite = "registry_write", "fix the reported error; the agent retries automatically";
+    /// The forest is not in the registry.
+    ForestUnknown = "forest_unknown", "check that morpheus and the node use the same directory on the share";
+    /// This node has no registry entry yet.
+    EntryMissing = "entry_missing", "wait for the agent to register the node";
+    /// This node's registry entry is out of date.
+    EntryDiffers = "entry_drifted", "wait for the agent to update the entry";
+    /// Another running node is registered with this node id.
+    IdConflict = "id_conflict", "give one of the two nodes a different node_id";
+    /// Another running node is registered with this address.
+    AddressConflict = "address_conflict", "give one of the two nodes a different address";
+    /// The node has been deliberately removed from the forest.
+    Removed = "removed", "to add it again, run forest-agent rejoin on that node";
 
     /// node-info.json cannot be written.
     NodeInfoWrite = "node_info_write", "check the directory of node_info and its permissions";
-    /// The JetStream directory cannot be made or written.
+    /// The JetStream store directory cannot be created or written.
     DataDir = "data_dir", "check engine.data_dir and its permissions";
-    /// The user that the servers are to run as is missing, or does not get to what they need.
-    EngineUser = "engine_user", "run `forest-agent install` again, which makes that user and what it needs";
-    /// This node had a store, and there is none where it should be: nothing is started on the empty place.
-    StoreMissing = "store_missing", "is the volume mounted? Mount it, and the agent goes on by itself; if the store is lost for good: forest-agent restart --accept-empty-store";
-    /// What lies in the JetStream directory is not the store that this node had: nothing is started on it.
-    StoreOther = "store_other", "is the right volume mounted? Mount it, and the agent goes on by itself; if the node is to begin anew, move what lies there aside, then: forest-agent restart --accept-empty-store";
+    /// The service user that runs the servers does not exist, or cannot access the files that they need.
+    EngineUser = "engine_user", "run `forest-agent install` again to create the user and its directories";
+    /// This node's JetStream store is missing. The engine is not started on an empty directory.
+    StoreMissing = "store_missing",
+        "mount the store's volume, and the agent resumes automatically; if the store is permanently lost, \
+         run forest-agent restart --accept-empty-store";
+    /// The JetStream directory contains a different store than this node had. The engine is not started on
+    /// it.
+    StoreOther = "store_mismatch",
+        "mount the correct volume, and the agent resumes automatically; to start with an empty store \
+         instead, move the directory's contents aside and run forest-agent restart --accept-empty-store";
     /// state_dir or runtime_dir cannot be written.
-    StateDir = "state_dir", "check state_dir and runtime_dir, and the space left there";
+    StateDir = "state_dir", "check the permissions and free space of state_dir and runtime_dir";
     /// The node's state has a format that this forest-agent cannot read. Nothing was changed.
-    StateFormat = "state_format", "install a forest-agent that reads this format, such as the version that last ran on this node";
+    StateFormat = "state_format",
+        "install a forest-agent that reads this format, such as the version that last ran on this node";
 
-    /// The engine's executable is not there.
-    EngineMissing = "engine_missing", "install it at engine.binary, or set engine.download";
-    /// The engine's file cannot be executed.
-    EngineNotExecutable = "engine_not_executable", "chmod +x the file, and check that it is for this machine";
-    /// The engine's executable is older than the newest server that wrote its store, whose messages it may lose.
-    EngineDowngrade = "engine_downgrade", "put a server in place that is at least as new as the one that wrote the store; the agent goes on by itself then";
+    /// The engine binary does not exist.
+    EngineMissing = "engine_missing", "install the binary at engine.binary, or set engine.download";
+    /// The engine binary cannot be executed.
+    EngineNotExecutable = "engine_not_executable",
+        "chmod +x the file, and check that it is built for this machine's architecture";
+    /// The engine binary is older than the newest server that wrote its store, and could lose messages.
+    EngineDowngrade = "engine_downgrade",
+        "install a server at least as new as the one that wrote the store; the agent then resumes \
+         automatically";
     /// The binary is, or embeds, a nats-server older than the minimum supported version.
-    EngineUnsupported = "engine_unsupported", "download a current nats-server from https://github.com/nats-io/nats-server/releases, or use a NimsForest that embeds one";
-    /// The engine's download failed.
-    DownloadFailed = "download_failed", "check engine.download.url, and that this machine reaches it";
-    /// What was downloaded has another sha256.
-    DownloadSha256 = "download_sha256", "check engine.download: url and sha256 do not belong together";
-    /// A variable that the engine is to have cannot be told.
-    EngineEnv = "engine_env", "put right what the message names";
-    /// One of the engine's files is not in its place.
-    EngineFiles = "engine_files", "wait: it is copied there";
-    /// Neither a fresh registry nor a kept one: a lone start could split the forest.
-    EngineWaitsForRegistry = "engine_waits_for_registry", "bring the registry back";
+    EngineUnsupported = "engine_unsupported",
+        "download a current nats-server from https://github.com/nats-io/nats-server/releases, or use a \
+         NimsForest that embeds one";
+    /// The download of the engine binary failed.
+    DownloadFailed = "download_failed", "check engine.download.url, and that this machine can reach it";
+    /// The downloaded file does not have the expected SHA-256 digest.
+    DownloadSha256 = "download_sha256", "check that url and sha256 in engine.download refer to the same file";
+    /// An environment variable for the engine cannot be resolved.
+    EngineEnv = "engine_env", "fix the reported variable or file";
+    /// A file listed in engine.files has not been installed.
+    EngineFiles = "engine_files", "wait for the agent to copy the file";
+    /// The registry is unavailable and not cached. Starting the engine without its peers could split the
+    /// forest.
+    EngineWaitsForRegistry = "engine_waits_for_registry", "restore access to the registry";
     /// The engine is not running yet.
-    EngineStarting = "engine_starting", "wait: it is being started";
-    /// The engine ended and will be started again.
-    EngineExited = "engine_exited", "look at the engine's last lines";
-    /// The engine ended five times within a minute.
-    EngineCrashLoop = "engine_crash_loop", "look at the engine's last lines";
-    /// A port that the engine needs is taken.
-    EnginePortTaken = "engine_port_taken", "stop the program that holds the port, or set another in `listen`";
-    /// An address that the engine is to listen on is not this machine's, or not allowed to this user.
-    EngineListen = "engine_listen", "check `listen` in agent.yaml: addresses of this machine, ports this user may open";
-    /// The engine refused its configuration.
-    EngineConfigRefused = "engine_config_refused", "look at the message of `nats-server -t`";
-    /// The engine did not end when asked to, and is being killed.
-    EngineIgnoresTerm = "engine_ignores_term", "wait: it is killed after the grace";
-    /// The engine lives and answers nobody, or its store does not come back by itself: it is started anew.
-    EngineHung = "engine_hung", "wait: another is started in its place; if that comes again, look at the engine's last lines and at its disk";
-    /// The running engine was started by another configuration than the agent has now, and only a restart changes that.
-    EngineRestartNeeded = "engine_restart_needed", "restart it when it suits you: forest-agent restart";
-    /// The engine writes more into its log than anyone can read.
-    EngineLogFlood = "engine_log_flood", "look at the engine's log; it is kept bounded, so the oldest lines are gone";
-    /// The engine is stopped on purpose.
-    EngineStopped = "engine_stopped", "the step says why";
-    /// The store was written by a standalone server and a cluster would delete its streams.
-    StandaloneStore = "standalone_store", "stop the server that wrote it, if it still runs, then: forest-agent take-over";
-    /// The streams of a standalone store are being carried into the forest.
-    TakingOver = "taking_over", "if forest-agent take-over does not run any more, run it again: it goes on where it was";
-    /// The store cannot be taken over as it is; nothing was changed.
-    TakeOverRefused = "take_over_refused", "look at the message; what cannot be carried over may be left behind: --leave-behind STREAM";
-    /// A stream could not be restored, or is not what it was.
-    TakeOverFailed = "take_over_failed", "look at the message, then run forest-agent take-over again; the old store is kept";
-    /// The forest has other streams of the same names.
-    TakeOverConflict = "take_over_conflict", "delete the forest's, if nothing in it is needed, or leave those of the old store behind: --leave-behind STREAM; then run forest-agent take-over again";
-    /// The engine's store cannot be used: full, unreadable or of another server.
-    EngineStore = "engine_store", "check engine.data_dir: space, permissions";
+    EngineStarting = "engine_starting", "wait for the engine to start";
+    /// The engine exited and will be restarted.
+    EngineExited = "engine_exited", "check the engine's log";
+    /// The engine exited five times within a minute.
+    EngineCrashLoop = "engine_crash_loop", "check the engine's log";
+    /// A port that the engine needs is in use.
+    EnginePortTaken = "engine_port_taken",
+        "stop the process that uses the port, or set a different port in `listen`";
+    /// A listen address of the engine does not belong to this machine, or this user may not bind it.
+    EngineListen = "engine_listen",
+        "set `listen` in agent.yaml to addresses of this machine and ports that this user may bind";
+    /// The engine rejected its configuration.
+    EngineConfigRefused = "engine_config_refused", "check the output of `nats-server -t`";
+    /// The engine did not exit when asked to stop, and is being killed.
+    EngineIgnoresTerm = "engine_ignores_term", "wait for the agent to kill it after the grace period";
+    /// The engine is running but unresponsive, or its store does not recover. It is being restarted.
+    EngineHung = "engine_hung",
+        "wait for the restart; if this happens again, check the engine's log and its disk";
+    /// The engine's configuration has changed in a way that requires a restart.
+    EngineRestartNeeded = "engine_restart_needed", "run forest-agent restart when convenient";
+    /// The engine is logging at an excessive rate.
+    EngineLogFlood = "engine_log_flood",
+        "check the engine's log; its size is limited, so the oldest lines have been dropped";
+    /// The engine has been stopped deliberately.
+    EngineStopped = "engine_stopped", "see the current step for the cause";
+    /// The store was written by a standalone server, and a clustered server would delete its streams.
+    StandaloneStore = "standalone_store",
+        "stop the standalone server if it is still running, then run forest-agent import-store";
+    /// The streams of a standalone store are being imported into the forest.
+    TakingOver = "store_importing",
+        "if forest-agent import-store is no longer running, run it again to resume the import";
+    /// The store cannot be imported in its current state. Nothing was changed.
+    TakeOverRefused = "store_import_refused",
+        "fix the reported problem, or skip a stream that cannot be imported with --leave-behind STREAM";
+    /// A stream could not be restored, or differs from the original after the import.
+    TakeOverFailed = "store_import_failed",
+        "fix the reported problem, then run forest-agent import-store again; the old store is kept";
+    /// The forest already has different streams with the same names.
+    TakeOverConflict = "store_import_conflict",
+        "delete the forest's streams if they are not needed, or skip those of the old store with \
+         --leave-behind STREAM; then run forest-agent import-store again";
+    /// The engine's store is full or unreadable, or belongs to another server.
+    EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
 
-    /// The forest's secrets are not there yet, and were never read.
-    SecretsMissing = "secrets_missing", "wait: the first node makes them; or bring the share back";
-    /// The forest's secrets are lost while other nodes live by them.
-    SecretsLost = "secrets_lost", "start the agent of a node that keeps a copy, or put secrets/FOREST.json back";
-    /// The store is empty, and the group that it is to join has no leader yet.
-    WaitsForFounder = "waits_for_founder", "wait, or start the nodes that were there before";
-    /// This node founded the forest, its store is empty, and no member reports a meta leader: waiting alone will not help.
-    FounderLost = "founder_lost", "is the volume of its store mounted? Else start the nodes that hold the forest's data; if there are none, take the forest down and plant it anew (by hand: with all agents stopped, remove its entries, secrets/FOREST.json and secrets/.FOREST.last-good.json from the share, and registry.json, secrets.json, cluster.json, store.json and witness/, the witness's store, from each state_dir)";
-    /// The store belongs to an earlier forest of the same name.
-    OtherFounding = "other_founding", "save its data, move engine.data_dir aside, then: forest-agent restart --accept-empty-store";
-    /// The group has lost too many members to go on.
-    QuorumLost = "quorum_lost", "bring its members back; if they are gone for good: forest-agent forget NODE --rescue";
-    /// A member of the group has fallen behind or does not answer.
-    MemberNotCurrent = "member_not_current", "look at that node; it is never taken out by itself";
-    /// The server runs, and the group does not count it among its members yet.
-    NotMember = "not_member", "wait: it is let in; after it was taken out that takes five minutes";
-    /// The second server that gives a small forest its quorum does not run.
-    WitnessDown = "witness_down", "look at the witness's last lines in state_dir/log/witness.log";
-    /// There is no nats-server to be the witness.
-    NoWitness = "no_witness", "get a current nats-server (https://github.com/nats-io/nats-server/releases), or set witness.binary";
-    /// The node leaves the forest for good, or waits for its turn to.
-    Leaving = "leaving", "wait: the agent is at it, also while nobody waits for it";
-    /// The node cannot leave: those who stay would have no quorum.
-    LeaveQuorum = "leave_quorum", "bring back the nodes that are away, or forget them first; --force leaves all the same";
-    /// The node cannot leave: it is the only one.
-    LeaveLastNode = "leave_last_node", "take the whole forest down (morpheus teardown), or add a node first; --force destroys what the message names";
-    /// The node cannot leave: streams would be lost.
-    LeaveStreams = "leave_streams", "move or delete the streams that the message names; --force destroys them";
-    /// A rotation of the forest's credentials waits for nodes that have not carried out its stage.
-    RotationUnfinished = "rotation_unfinished", "bring back the nodes that the message names, or let them go; then run morpheus rotate-secrets again";
-    /// The node lives.
-    NodeLives = "node_lives", "let it leave by itself: forest-agent leave, on that node";
-    /// No agent runs here.
-    NoAgent = "no_agent", "start it: systemctl start forest-agent, or forest-agent run";
-    /// Clients from outside, who have keys, do not get in at this node.
-    OutsideClosed = "outside_closed", "look at the message, and at the last lines of state_dir/log/front.log";
-    /// The certificate by which other servers know this node's ends soon, and was not renewed.
-    CertificateExpiring = "certificate_expiring", "look at the clock of this machine and at the agent's log; forest-agent restart";
-    /// A stream has a replica on the witness, which is no place for data.
-    StreamOnWitness = "stream_on_witness", "wait: it is moved";
-    /// The engine refused to read its new configuration.
-    EngineReloadRefused = "engine_reload_refused", "look at the message; the engine goes on as it was";
-    /// The engine did not say that it read its new configuration.
-    EngineReloadSilent = "engine_reload_silent", "wait: it is asked again";
+    /// The cluster record, which holds the forest's secrets, is not available and has never been read.
+    SecretsMissing = "secrets_missing",
+        "wait for the first node to create it, or restore access to the share";
+    /// The cluster record is missing from the share while other nodes still use its credentials.
+    SecretsLost = "secrets_lost",
+        "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
+    /// The store is empty, and the meta group that the node must join has no leader yet.
+    WaitsForFounder = "waits_for_founder", "wait for a meta leader, or start the forest's existing nodes";
+    /// This node bootstrapped the forest, its store is empty, and no member reports a meta leader. Waiting
+    /// will not help.
+    FounderLost = "founder_lost",
+        "mount the store's volume, or start the nodes that hold the forest's data; if there are none, tear \
+         down the forest and plant it again (manually: stop all agents; remove the forest's registry \
+         entries, secrets/FOREST.json and secrets/.FOREST.last-good.json from the share; remove \
+         registry.json, secrets.json, cluster.json, store.json and the witness's store witness/ from each \
+         state_dir)";
+    /// The store belongs to a previous forest with the same name.
+    OtherFounding = "bootstrap_mismatch",
+        "back up its data, move engine.data_dir aside, then run forest-agent restart --accept-empty-store";
+    /// The meta group has lost its quorum.
+    QuorumLost = "quorum_lost",
+        "start the missing members; if they are permanently lost, run forest-agent forget NODE --rescue";
+    /// A member of the meta group is lagging or unreachable.
+    MemberNotCurrent = "member_not_current", "check that node; it is never peer-removed automatically";
+    /// The server is running but is not a member of the meta group yet.
+    NotMember = "not_member", "wait for it to join, which takes five minutes after a peer-remove";
+    /// The witness, the extra server that gives a small forest its quorum, is not running.
+    WitnessDown = "witness_down", "check state_dir/log/witness.log";
+    /// No nats-server binary is available to run the witness.
+    NoWitness = "no_witness",
+        "install a current nats-server (https://github.com/nats-io/nats-server/releases), or set \
+         witness.binary";
+    /// The node is leaving the forest permanently, or is waiting for another node to finish leaving.
+    Leaving = "leaving", "wait for the leave to finish; it continues in the background";
+    /// The node cannot leave, because the remaining nodes would have no quorum.
+    LeaveQuorum = "leave_quorum",
+        "start the unreachable nodes or forget them first, or use --force to leave anyway";
+    /// The node cannot leave, because it is the forest's only node.
+    LeaveLastNode = "leave_last_node",
+        "tear down the whole forest (morpheus teardown), or add a node first; --force destroys the listed \
+         data";
+    /// The node cannot leave, because streams would be lost.
+    LeaveStreams = "leave_streams", "move or delete the listed streams; --force destroys them";
+    /// A credential rotation is waiting for nodes that have not completed its current stage.
+    RotationUnfinished = "rotation_unfinished",
+        "start or remove the listed nodes, then run morpheus rotate-secrets again";
+    /// The node is still running.
+    NodeLives = "node_alive", "run forest-agent leave on that node instead";
+    /// No agent is running on this machine.
+    NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
+    /// The ingress server on this node is not accepting external clients.
+    OutsideClosed = "ingress_unavailable", "check state_dir/log/ingress.log";
+    /// This node's server certificate expires soon and has not been renewed.
+    CertificateExpiring = "certificate_expiring",
+        "check this machine's clock and the agent's log, then run forest-agent restart";
+    /// A stream has a replica on the witness, which must not hold data.
+    StreamOnWitness = "stream_on_witness", "wait for the agent to move the replica";
+    /// The engine rejected its new configuration on reload.
+    EngineReloadRefused = "engine_reload_refused",
+        "fix the reported error; the engine keeps running with its previous configuration";
+    /// The engine did not confirm the reload of its configuration.
+    EngineReloadSilent = "engine_reload_unconfirmed", "wait for the agent to retry the reload";
 
-    /// A nats-server stands in NimsForest's place and makes its store ready for the next start.
-    NimsforestMending = "nimsforest_mending", "wait: NimsForest is started as soon as its store is ready";
-    /// NimsForest runs, and its application is not fully operational.
-    NimsforestNotReady = "nimsforest_not_ready", "wait; if that stays, look at its last lines";
-    /// No nats-server of the minor version that NimsForest has inside is there, to make its store ready: NimsForest can be started once, on an empty store.
-    NimsforestNoServer = "nimsforest_no_server", "get a nats-server of that minor version and name it in engine.server.binary; the agent goes on by itself then";
-    /// The node that runs NimsForest cannot be reached, and with two nodes no other takes over by itself.
-    NimsforestNoHeir = "nimsforest_no_heir", "start that node again; from three nodes on another takes over by itself (morpheus grow)";
-    /// Streams of NimsForest have a single copy, though the forest has three nodes or more: one of these is away, or has just come.
-    NimsforestOneCopy = "nimsforest_one_copy", "bring the node back that is away; the copies are made by themselves";
-    /// NimsForest: its work queue refuses a start, for consumers of the start before are there.
-    NimsforestWorkQueue = "nimsforest_work_queue", "wait: the agent deletes those consumers, and starts it again; no data is lost";
-    /// NimsForest: another node holds its consumer.
-    NimsforestConsumerBound = "nimsforest_consumer_bound", "known fault of NimsForest: only one node of a cluster runs its application";
-    /// NimsForest: no peer answered at its cluster port.
-    NimsforestNoRoute = "nimsforest_no_route", "check that the peers run and let 6222 in";
-    /// NimsForest: cannot read its node-info.json.
+    /// A standby nats-server is preparing the store for the next start of NimsForest.
+    NimsforestMending = "nimsforest_preparing_store",
+        "wait for NimsForest to start, which it does as soon as its store is ready";
+    /// NimsForest is running, but its application is not fully operational.
+    NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
+    /// No nats-server with the minor version that NimsForest embeds is available to prepare its store.
+    /// NimsForest can only be started once, on an empty store.
+    NimsforestNoServer = "nimsforest_no_server",
+        "install a nats-server of that minor version and set engine.server.binary to it; the agent then \
+         resumes automatically";
+    /// The node that runs NimsForest is unreachable, and a forest of two nodes cannot fail over
+    /// automatically.
+    NimsforestNoHeir = "nimsforest_no_failover",
+        "start that node again; automatic failover needs three or more nodes (morpheus grow)";
+    /// NimsForest streams have only one replica although the forest has three or more nodes. A node is
+    /// unreachable or has just joined.
+    NimsforestOneCopy = "nimsforest_under_replicated",
+        "start the unreachable node; the streams are then scaled up automatically";
+    /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
+    /// stream.
+    NimsforestWorkQueue = "nimsforest_work_queue",
+        "wait for the agent to delete those consumers and restart NimsForest; no data is lost";
+    /// NimsForest's consumer is already bound by another node.
+    NimsforestConsumerBound = "nimsforest_consumer_bound",
+        "run NimsForest on only one node of the cluster; this is a known limitation of NimsForest";
+    /// NimsForest could not reach any peer's cluster port.
+    NimsforestNoRoute = "nimsforest_no_route", "check that the peers are running and allow inbound TCP 6222";
+    /// NimsForest cannot read node-info.json.
     NimsforestNodeInfo = "nimsforest_node_info", "check node_info in agent.yaml";
-    /// NimsForest: no address but loopback ones.
+    /// NimsForest found only loopback addresses.
     NimsforestNoAddress = "nimsforest_no_address", "give this machine an IPv6 address";
 
-    /// NimsForest runs, and what its forest.yaml describes does not.
-    NimsforestRuntime = "nimsforest_runtime", "put right what the message names, in forest.yaml or what that names; then: forest-agent restart";
-    /// NimsForest has no key of an AI service, and answers by simple rules.
-    NimsforestNoKey = "nimsforest_no_key", "give it ANTHROPIC_API_KEY or OPENAI_API_KEY (engine.env_file, or on the laptop: morpheus env FOREST ANTHROPIC_API_KEY); then: forest-agent restart";
+    /// NimsForest is running, but the components defined in its forest.yaml are not.
+    NimsforestRuntime = "nimsforest_runtime",
+        "fix the reported error in forest.yaml or a file that it references, then run forest-agent restart";
+    /// NimsForest has no API key for an AI service, and falls back to simple rules.
+    NimsforestNoKey = "nimsforest_no_key",
+        "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with morpheus env FOREST \
+         ANTHROPIC_API_KEY), then run forest-agent restart";
 
-    /// The monitoring port does not answer.
-    NatsUnreachable = "nats_unreachable", "look at the engine's last lines";
-    /// The server says that it is not healthy.
-    NatsUnhealthy = "nats_unhealthy", "look at the message";
-    /// Another server answers at the monitoring port.
-    NatsWrongServer = "nats_wrong_server", "stop the other nats-server, or set another port in `listen.monitor`";
-    /// The client port does not answer a round trip.
-    NatsNoRoundTrip = "nats_no_round_trip", "look at the engine's last lines";
+    /// The NATS monitoring port does not respond.
+    NatsUnreachable = "nats_unreachable", "check the engine's log";
+    /// The NATS server reports that it is unhealthy.
+    NatsUnhealthy = "nats_unhealthy", "fix the error that the server reports";
+    /// A different NATS server responds on the monitoring port.
+    NatsWrongServer = "nats_wrong_server",
+        "stop the other nats-server, or set a different port in `listen.monitor`";
+    /// A round trip on the NATS client port failed.
+    NatsNoRoundTrip = "nats_no_round_trip", "check the engine's log";
     /// JetStream is not enabled.
-    JetstreamDisabled = "jetstream_disabled", "look at the engine's last lines: the store may be full or unreadable";
+    JetstreamDisabled = "jetstream_disabled", "check the engine's log; the store may be full or unreadable";
     /// The meta group has no leader.
-    JetstreamNoLeader = "jetstream_no_leader", "bring back enough nodes for a quorum";
-    /// The JetStream API does not answer.
-    JetstreamNoAnswer = "jetstream_no_answer", "wait, then look at the engine's last lines";
+    JetstreamNoLeader = "jetstream_no_leader", "start enough nodes for a quorum";
+    /// The JetStream API does not respond.
+    JetstreamNoAnswer = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
 
-    /// A peer's cluster port cannot be reached.
-    PeerUnreachable = "peer_unreachable", "check the peer, and that its firewall lets 6222 in";
-    /// A peer does not let this node in, which comes to it from an address that its entry does not name.
-    PeerSeesOtherAddress = "peer_sees_other_address", "something between the two nodes translates the address: set `address` in agent.yaml to the one that the peers see";
-    /// A peer answers and no route to it stands.
-    PeerNoRoute = "peer_no_route", "check that both run in one cluster with the same credentials";
-    /// What the nodes' servers tell each other is not encrypted. A note in /health: no check warns of it.
-    RoutesInClear = "routes_in_clear", "a forest that runs NimsForest or was created with it cannot use TLS on routes: connect the nodes over WireGuard, or plant a new forest with nats-server and restore a backup into it";
-    /// The registry has entries of this forest that no agent writes, or more of them than are followed.
-    PeersNotFollowed = "peers_not_followed", "take what is no node out of registry.json by hand, and look who can write to the share";
+    /// A peer's cluster port is unreachable.
+    PeerUnreachable = "peer_unreachable",
+        "check that the peer is running and that its firewall allows inbound TCP 6222";
+    /// A peer blocks this node, because its connections arrive from an address that is not in its registry
+    /// entry.
+    PeerSeesOtherAddress = "peer_source_mismatch",
+        "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
+    /// A peer is reachable, but no route to it is established.
+    PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
+    /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
+    /// about it.
+    RoutesInClear = "routes_unencrypted",
+        "a forest that runs NimsForest or was created with it cannot use TLS on routes: connect the nodes \
+         over WireGuard, or plant a new forest with nats-server and restore a backup into it";
+    /// Some of this forest's registry entries are ignored, because they are invalid or exceed the maximum
+    /// number of peers.
+    PeersNotFollowed = "peers_ignored",
+        "remove the entries that are not nodes from registry.json, and check who can write to the share";
 
-    /// The node's firewall rules are not as they should be yet.
-    FirewallDiffers = "firewall_differs", "wait: the agent puts them right";
-    /// Other firewall rules of this machine drop what the forest needs.
-    FirewallBlockedByOther = "firewall_blocked_by_other", "let the ports that the message names in there";
-    /// The kernel has no nftables, or none for the family inet.
-    NftUnsupported = "nft_unsupported", "boot a kernel with nf_tables and its inet family; else guard the ports elsewhere and set firewall.manage to false";
+    /// The node's firewall rules differ from the desired rules.
+    FirewallDiffers = "firewall_drifted", "wait for the agent to update the rules";
+    /// Other firewall rules on this machine drop traffic that the forest needs.
+    FirewallBlockedByOther = "firewall_blocked_by_other", "allow the listed ports in those rules";
+    /// The kernel does not support nftables or its inet family.
+    NftUnsupported = "nft_unsupported",
+        "boot a kernel with nf_tables and its inet family, or protect the ports with another firewall and \
+         set firewall.manage to false";
     /// nft is not installed.
-    NftMissing = "nft_missing", "apt-get install nftables";
-    /// This process may not read or write firewall rules.
-    FirewallNotPermitted = "firewall_not_permitted", "run the agent as root or with CAP_NET_ADMIN; else guard the ports elsewhere and set firewall.manage to false";
-    /// nft or ufw refused otherwise.
-    FirewallFailed = "firewall_failed", "look at the message; the agent tries again";
+    NftMissing = "nft_missing", "run apt-get install nftables";
+    /// This process is not permitted to read or write firewall rules.
+    FirewallNotPermitted = "firewall_not_permitted",
+        "run the agent as root or with CAP_NET_ADMIN, or protect the ports with another firewall and set \
+         firewall.manage to false";
+    /// nft or ufw failed for another reason.
+    FirewallFailed = "firewall_failed", "fix the reported error; the agent retries automatically";
 
-    /// The command line cannot be understood.
-    Usage = "usage", "look at the command's --help";
-    /// This version cannot do it.
-    NotSupported = "not_supported", "look at the message for what it can do";
-    /// A forest of that name is there already.
+    /// The command line is invalid.
+    Usage = "usage", "see the command's --help";
+    /// This version does not support the operation.
+    NotSupported = "not_supported", "use one of the supported alternatives";
+    /// A forest with that name already exists.
     NameTaken = "name_taken", "choose another name";
     /// The forest has no such node.
-    NodeUnknown = "node_unknown", "choose one of the nodes that the message names";
+    NodeUnknown = "node_unknown", "choose one of the listed nodes";
     /// The forest has no such user.
-    UserUnknown = "user_unknown", "choose one of the users that the message names";
-    /// A question could not be asked, for nobody is there to answer.
-    ConfirmationNeeded = "confirmation_needed", "run it on a terminal, or with --yes";
-    /// Another morpheus is at work on the same forest.
-    Busy = "busy", "wait for the other one";
-    /// A program that is needed is not to be found.
-    ProgramMissing = "program_missing", "install it, or name its file";
-    /// A port that a node needs is taken.
-    PortTaken = "port_taken", "stop the program that holds the port";
+    UserUnknown = "user_unknown", "choose one of the listed users";
+    /// The command needs confirmation, but is not running interactively.
+    ConfirmationNeeded = "confirmation_needed", "run it in a terminal, or pass --yes";
+    /// Another morpheus command is working on the same forest.
+    Busy = "busy", "wait for the other command to finish";
+    /// A required binary was not found.
+    ProgramMissing = "binary_missing", "install it, or specify its path";
+    /// A port that a node needs is in use.
+    PortTaken = "port_taken", "stop the process that uses the port";
     /// An agent could not be started.
-    AgentStart = "agent_start", "look at the message";
-    /// An agent ended by itself.
-    AgentExited = "agent_exited", "look at the agent's log";
-    /// A node's agent does not answer.
-    AgentUnreachable = "agent_unreachable", "morpheus grow FOREST --repair";
-    /// A process does not end, not even when killed.
-    StillRunning = "still_running", "look at the process that the message names";
-    /// Nodes are not healthy in time.
-    NotHealthy = "not_healthy", "look at the nodes that the message names";
-    /// The laptop's own state cannot be read or written.
+    AgentStart = "agent_start", "fix the reported error";
+    /// An agent exited unexpectedly.
+    AgentExited = "agent_exited", "check the agent's log";
+    /// A node's agent is unreachable.
+    AgentUnreachable = "agent_unreachable", "run morpheus repair FOREST";
+    /// A process is still running after it was killed.
+    StillRunning = "still_running", "inspect the reported process";
+    /// Nodes did not become healthy in time.
+    NotHealthy = "not_healthy", "check the listed nodes";
+    /// The local state of morpheus cannot be read or written.
     LocalState = "local_state", "check the path and its permissions";
 
     /// The command was interrupted.
-    Interrupted = "interrupted", "run it again: nothing is done twice";
-    /// Another command took the forest, or nodes of it, down meanwhile.
-    TornDown = "torn_down", "ask whoever took it down; plant it anew if it is still wanted";
-    /// A check of the laptop's set-up found something to put right.
-    CheckFailed = "check_failed", "put right what the checks name";
-    /// A program is for other machines than those it would go to.
-    ProgramArchitecture = "program_architecture", "build it for the architecture that the message names, or choose machines of the other";
-    /// A program needs a newer C library than the image has.
-    ProgramGlibc = "program_glibc", "build it on an older system or statically (-C target-feature=+crt-static), or choose a newer machine.hetzner.image";
-    /// A program could not be put onto the share.
-    UploadFailed = "upload_failed", "check the share: space, permissions, this machine's network; then run it again: nothing is done twice";
-    /// There is no public key that could log in to new machines.
-    SshNoKey = "ssh_no_key", "make one (ssh-keygen -t ed25519), or name it in machine.ssh.key_path";
+    Interrupted = "interrupted", "run the command again; completed steps are not repeated";
+    /// Another command tore down the forest or some of its nodes in the meantime.
+    TornDown = "torn_down", "find out who tore it down, and plant it again if it is still needed";
+    /// A check of this machine's setup found a problem.
+    CheckFailed = "check_failed", "fix the problems that the checks report";
+    /// A binary is built for a different architecture than the target machines.
+    ProgramArchitecture = "binary_architecture",
+        "build it for the machines' architecture, or choose machines that match the binary";
+    /// A binary needs a newer glibc than the machine image has.
+    ProgramGlibc = "binary_glibc",
+        "build it on an older system or statically (-C target-feature=+crt-static), or choose a newer \
+         machine.hetzner.image";
+    /// A binary could not be uploaded to the share.
+    UploadFailed = "upload_failed",
+        "check the share's free space and permissions and this machine's network, then run the command \
+         again; completed steps are not repeated";
+    /// No SSH public key was found for logging in to new machines.
+    SshNoKey = "ssh_no_key", "create one (ssh-keygen -t ed25519), or set machine.ssh.key_path";
     /// ssh to a node failed.
-    SshFailed = "ssh_failed", "look at the message of ssh; morpheus check ssh tells what it needs";
-    /// This machine has no IPv6, and the nodes have nothing else.
-    NoIpv6 = "no_ipv6", "use a network with IPv6, or set machine.ipv4.enabled to true, which costs a little";
+    SshFailed = "ssh_failed",
+        "fix the error that ssh reports; run morpheus check ssh to see what is required";
+    /// This machine has no IPv6 connectivity, and the nodes have only IPv6 addresses.
+    NoIpv6 = "no_ipv6",
+        "use a network with IPv6, or set machine.ipv4.enabled to true (for a small extra charge)";
 
-    /// No API token of Hetzner Cloud is to be found.
-    HetznerNoToken = "hetzner_no_token", "make one in the Hetzner console (Security, API tokens, Read & Write) and export HCLOUD_TOKEN";
-    /// Hetzner Cloud does not know the API token.
-    HetznerUnauthorized = "hetzner_unauthorized", "make a new API token in the Hetzner console, and put it where the old one stands";
-    /// The API token may not do this.
-    HetznerForbidden = "hetzner_forbidden", "make an API token with Read & Write in the project's console";
-    /// Hetzner Cloud cannot be reached.
-    HetznerUnreachable = "hetzner_unreachable", "check this machine's network, then run it again: nothing is done twice";
-    /// Hetzner Cloud failed on its own side, again and again.
-    HetznerFault = "hetzner_fault", "wait some minutes, then run it again: nothing is done twice";
-    /// The project's requests of this hour are used up.
-    HetznerRateLimit = "hetzner_rate_limit", "wait some minutes, then run it again: nothing is done twice";
-    /// The project may not have more of this.
-    HetznerLimit = "hetzner_limit", "ask for a higher limit in the Hetzner console (Limits), or delete what is not needed";
-    /// No machine is to be had, of any type and in any location that was asked for.
-    HetznerUnavailable = "hetzner_unavailable", "name more types in machine.hetzner.server_type_fallback, or another location";
-    /// Something that is not ours has the name already.
+    /// No Hetzner Cloud API token was found.
+    HetznerNoToken = "hetzner_no_token",
+        "create one in the Hetzner console (Security, API tokens, Read & Write) and export HCLOUD_TOKEN";
+    /// Hetzner Cloud rejected the API token.
+    HetznerUnauthorized = "hetzner_unauthorized",
+        "create a new API token in the Hetzner console, and replace the old one with it";
+    /// The API token lacks permission for this request.
+    HetznerForbidden = "hetzner_forbidden",
+        "create an API token with Read & Write permission in the Hetzner console";
+    /// Hetzner Cloud is unreachable.
+    HetznerUnreachable = "hetzner_unreachable",
+        "check this machine's network, then run the command again; completed steps are not repeated";
+    /// Hetzner Cloud repeatedly returned a server error.
+    HetznerFault = "hetzner_fault",
+        "wait a few minutes, then run the command again; completed steps are not repeated";
+    /// The project has reached its hourly API rate limit.
+    HetznerRateLimit = "hetzner_rate_limit",
+        "wait a few minutes, then run the command again; completed steps are not repeated";
+    /// The project has reached a resource limit.
+    HetznerLimit = "hetzner_limit",
+        "request a higher limit in the Hetzner console (Limits), or delete unused resources";
+    /// None of the requested server types is available in any requested location.
+    HetznerUnavailable = "hetzner_unavailable",
+        "add more types to machine.hetzner.server_type_fallback, or choose another location";
+    /// A resource that morpheus does not manage already has this name.
     HetznerNameTaken = "hetzner_name_taken", "rename it in the Hetzner console, or choose another name";
-    /// Another action works on the same thing.
-    HetznerLocked = "hetzner_locked", "wait until it is over, then run it again";
-    /// It is protected against being deleted.
-    HetznerProtected = "hetzner_protected", "take the protection off in the Hetzner console, then run it again";
-    /// The Storage Box does not let in laptops, or nodes.
-    StorageboxShut = "storagebox_shut", "morpheus check storage --fix switches it on";
-    /// Hetzner Cloud does not accept the request.
-    HetznerRefused = "hetzner_refused", "look at the message: it names the value that is not accepted";
-    /// An action of Hetzner Cloud did not end in time.
-    HetznerSlow = "hetzner_slow", "look into the Hetzner console, then run it again: nothing is done twice";
+    /// The resource is locked by another action.
+    HetznerLocked = "hetzner_locked", "wait for that action to finish, then run the command again";
+    /// The resource has delete protection.
+    HetznerProtected = "hetzner_protected",
+        "disable the protection in the Hetzner console, then run the command again";
+    /// The Storage Box has an access setting disabled that morpheus or the nodes need.
+    StorageboxShut = "storagebox_access_disabled", "run morpheus check storage --fix to enable it";
+    /// Hetzner Cloud rejected the request.
+    HetznerRefused = "hetzner_refused", "correct the rejected value";
+    /// A Hetzner Cloud action did not finish in time.
+    HetznerSlow = "hetzner_slow",
+        "check the Hetzner console, then run the command again; completed steps are not repeated";
 }
 
 impl fmt::Display for Reason {
@@ -406,12 +503,12 @@ impl Serialize for Reason {
 pub enum ReasonCode {
     /// One of [`Reason::ALL`].
     Known(Reason),
-    /// Kept as it was told.
+    /// A code that this build does not know, preserved verbatim.
     Unknown(String),
 }
 
 impl ReasonCode {
-    /// The reason, where this program knows it.
+    /// Returns the reason, or `None` if this build does not know the code.
     #[must_use]
     pub fn known(&self) -> Option<Reason> {
         match self {
@@ -420,7 +517,7 @@ impl ReasonCode {
         }
     }
 
-    /// The code.
+    /// Returns the code as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {

@@ -25,7 +25,7 @@ impl Secret {
         (0..CHARACTERS).map(char).collect::<String>().into()
     }
 
-    /// Reads at most `most` bytes. The buffer is allocated once, because growing it would leave copies in memory.
+    /// Reads at most `max_bytes` bytes. The buffer is allocated once, because growing it would leave copies in memory.
     ///
     /// # Errors
     /// Returns the error of the reader, or `InvalidData` if the bytes are not UTF-8.

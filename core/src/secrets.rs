@@ -123,7 +123,7 @@ pub struct Secrets {
 
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Secrets").field(&self.record).finish()
+        f.debug_tuple("ClusterDocument").field(&self.record).finish()
     }
 }
 
@@ -156,7 +156,7 @@ impl Secrets {
         found
     }
 
-    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `founding` is the bootstrap
+    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `bootstrap_id` is the bootstrap
     /// id, which `node` has already persisted locally.
     ///
     /// Returns `None` if the forest is already bootstrapped.
@@ -169,8 +169,8 @@ impl Secrets {
         let sys = Credentials::generate("agent").json();
         for (key, value) in [
             ("founder", node.as_str().into()),
-            ("founded_at", rfc3339(now).into()),
-            ("founding", founding.into()),
+            ("bootstrapped_at", rfc3339(now).into()),
+            ("bootstrap_id", founding.into()),
             ("witness", duty_json(Some(&Duty::new(node, 1)))),
             ("witness_epoch", 1.into()),
             ("route", Credentials::generate("route").json()),
@@ -185,7 +185,7 @@ impl Secrets {
     #[must_use]
     pub fn certified_by(&self, authority: &Authority) -> Option<Self> {
         let mut text = self.text.clone();
-        text.insert("authority".to_owned(), authority.json());
+        text.insert("ca".to_owned(), authority.json());
         Self::of(text).ok()
     }
 
@@ -257,9 +257,9 @@ impl Document for Secrets {
         fits(bytes)?;
         // Report only the position, so that the error never contains a value from the file.
         let value = serde_json::from_slice(bytes)
-            .map_err(|err| Corrupt(format!("not JSON: line {} column {}", err.line(), err.column())))?;
+            .map_err(|err| Corrupt(format!("invalid JSON at line {} column {}", err.line(), err.column())))?;
         let Value::Object(text) = value else {
-            return Err(Corrupt(format!("the file holds {} where an object is due", kind(&value))));
+            return Err(Corrupt(format!("expected a JSON object, found {}", kind(&value))));
         };
         Self::of(text)
     }
@@ -323,8 +323,8 @@ fn read(text: &Map<String, Value>) -> Result<Record, Corrupt> {
         rotation,
         is_rotating,
         founder: word(text.get("founder"), "founder")?,
-        founding: word(text.get("founding"), "founding")?,
-        founded_at: text.get("founded_at").and_then(|time| time.as_str()?.parse().ok()),
+        founding: word(text.get("bootstrap_id"), "bootstrap_id")?,
+        founded_at: text.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
         is_pairing: pairing::read(text),
         witness,
         joining,
@@ -333,7 +333,7 @@ fn read(text: &Map<String, Value>) -> Result<Record, Corrupt> {
             Some(leaving) => Some(Leaving::read(leaving)?),
         },
         route: credentials(text.get("route"), "route")?,
-        authority: read_authority(text.get("authority"), "authority")?,
+        authority: read_authority(text.get("ca"), "ca")?,
         sys: credentials(text.get("sys"), "sys")?,
     })
 }
@@ -343,7 +343,7 @@ fn read_duty(value: &Value) -> Result<Duty, Corrupt> {
     Ok(Duty {
         node: word(value.get("node"), "witness.node")?,
         name: word(value.get("name"), "witness.name")?,
-        epoch: epoch.ok_or_else(|| Corrupt("witness.epoch is not a whole number".to_owned()))?,
+        epoch: epoch.ok_or_else(|| Corrupt("witness.epoch must be a non-negative integer".to_owned()))?,
         retiring: value.get("retiring").and_then(Value::as_bool).unwrap_or_default(),
     })
 }
@@ -353,12 +353,12 @@ fn credentials(value: Option<&Value>, place: &str) -> Result<Credentials, Corrup
     Ok(Credentials { user: part("user")?, password: Secret::from(part("password")?) })
 }
 
-/// Parses an optional CA. `place` is its path in error messages.
+/// Parses an optional CA. `key_path` is its path in error messages.
 fn read_authority(value: Option<&Value>, place: &str) -> Result<Option<Authority>, Corrupt> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let part = |key: &str| {
         let text = value.get(key).and_then(Value::as_str).filter(|text| text.starts_with("-----BEGIN "));
-        text.ok_or_else(|| Corrupt(format!("{place}.{key} is not a text in PEM")))
+        text.ok_or_else(|| Corrupt(format!("{place}.{key} must be a PEM string")))
     };
     Ok(Some(Authority { certificate: part("certificate")?.to_owned(), key: part("key")?.into() }))
 }
@@ -369,7 +369,7 @@ fn word(value: Option<&Value>, place: &str) -> Result<String, Corrupt> {
     let safe = |text: &&str| !text.is_empty() && text.bytes().all(|byte| URL_SAFE.contains(&byte));
     text.filter(safe)
         .map(str::to_owned)
-        .ok_or_else(|| Corrupt(format!("{place} is not a word of letters, digits, - and _")))
+        .ok_or_else(|| Corrupt(format!("{place} must be a non-empty string of letters, digits, - and _")))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub fn claimed(forest: &ForestId, name: &str, now: Timestamp) -> Claim {
     let address: Address = ip.to_string().parse().expect("a unique-local address");
     Claim {
         forest: forest.clone(),
-        node: name.parse().expect("an id"),
+        node: name.parse().expect("a valid node id"),
         address,
         sends_from: Vec::new(),
         instance: name.to_owned(),
@@ -43,13 +43,13 @@ pub struct VirtualClock {
 }
 
 impl VirtualClock {
-    /// Creates a clock whose wall-clock time starts at `begun`.
+    /// Creates a clock whose wall-clock time starts at `start`.
     #[must_use]
     pub fn new(begun: Timestamp) -> Self {
         Self { elapsed: Mutex::new(Duration::ZERO), begun }
     }
 
-    /// Advances the clock by `span`.
+    /// Advances the clock by `duration`.
     pub fn advance(&self, span: Duration) {
         *self.elapsed() += span;
     }

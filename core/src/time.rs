@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp, Unit};
 
-/// Formats `at` as RFC 3339 in UTC with whole seconds, such as `2026-11-22T20:16:55Z`.
+/// Formats `time` as RFC 3339 in UTC with whole seconds, such as `2026-11-22T20:16:55Z`.
 #[must_use]
 pub fn rfc3339(at: Timestamp) -> String {
     whole_seconds(at).to_string()
 }
 
-/// Formats `at` for file names, such as `20261122T201655Z`.
+/// Formats `time` for file names, such as `20261122T201655Z`.
 #[must_use]
 pub(crate) fn compact(at: Timestamp) -> String {
     at.strftime("%Y%m%dT%H%M%SZ").to_string()
@@ -27,7 +27,7 @@ pub fn span(text: &str) -> Result<Duration, String> {
     }
     let span = text.parse::<SignedDuration>().ok().and_then(|span| Duration::try_from(span).ok());
     span.ok_or_else(|| {
-        "write a number of seconds, or a number and its unit, like 500ms, 60s or 2m".to_owned()
+        "expected a number of seconds, or a duration such as 500ms, 60s or 2m".to_owned()
     })
 }
 

@@ -10,7 +10,7 @@ const MARK: &str = "FOREST_AGENT_";
 #[must_use]
 pub fn objection(name: &str) -> Option<&'static str> {
     if !is_name(name) {
-        Some("is no name of a variable: letters, digits and _, no digit first")
+        Some("is not a valid variable name: use letters, digits and _, and do not start with a digit")
     } else if OWN.contains(&name) || name.starts_with(MARK) {
         Some("is set by the agent itself")
     } else {
@@ -42,7 +42,7 @@ pub fn read(text: &str) -> Result<Vec<(&str, &str)>, (usize, &'static str)> {
             let (name, value) = line.split_once('=').ok_or(wrong("is not NAME=value"))?;
             match objection(name) {
                 Some(why) => Err(wrong(why)),
-                None if value.contains('\0') => Err(wrong("holds a NUL character")),
+                None if value.contains('\0') => Err(wrong("contains a NUL character")),
                 None => Ok((name, unquoted(value))),
             }
         })
@@ -64,7 +64,7 @@ mod tests {
             assert_eq!(objection(name), None, "{name}");
         }
         for name in ["", "1A", "A B", "A=B", "Ä", &"A".repeat(129)] {
-            assert!(objection(name).unwrap().contains("no name"), "{name}");
+            assert!(objection(name).unwrap().contains("not a valid variable name"), "{name}");
         }
         for name in ["JETSTREAM_DIR", "FOREST_AGENT_CHILD", "HOME"] {
             assert!(objection(name).unwrap().contains("the agent itself"), "{name}");

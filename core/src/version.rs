@@ -43,7 +43,7 @@ pub struct Version {
 
 /// Error returned for a string that is not a version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no version, like 2.15.1")]
+#[error("{0:?} is not a version such as 2.15.1")]
 pub struct NoVersion(String);
 
 impl FromStr for Version {

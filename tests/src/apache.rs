@@ -68,7 +68,7 @@ impl Apache {
         Self::start_at((ip, PORT).into(), None, setup)
     }
 
-    /// Starts a server in the network namespace `host`.
+    /// Starts a server in the named network namespace.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
@@ -78,13 +78,13 @@ impl Apache {
     }
 
     fn start_at(address: SocketAddr, host: Option<String>, setup: Setup) -> Self {
-        assert!(Path::new(PROGRAM).exists(), "no Apache to test against: run make test-system");
+        assert!(Path::new(PROGRAM).exists(), "Apache is not installed: run `make test-system`");
         let dir = tempfile::Builder::new()
             .prefix("apache.")
             .tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir());
-        let mut apache = Self { dir: dir.expect("a directory"), address, setup, host, child: None };
-        apache.write_files().expect("its files are written");
+        let mut apache = Self { dir: dir.expect("failed to create a directory"), address, setup, host, child: None };
+        apache.write_files().expect("failed to write Apache's configuration files");
         apache.run();
         apache
     }
@@ -112,7 +112,7 @@ impl Apache {
     /// # Panics
     /// Panics if Python is not installed or the file cannot be written.
     pub fn change_password(users: &Path, password: &str) {
-        fs::write(users, format!("{USER}:{}\n", digest(password))).expect("it is written");
+        fs::write(users, format!("{USER}:{}\n", digest(password))).expect("failed to write the password file");
     }
 
     /// Sets a sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
@@ -123,13 +123,13 @@ impl Apache {
         let before = fs::read_to_string(accounts).unwrap_or_default();
         // The real provider creates a sub-account's home directory.
         let home = accounts.with_file_name("root").join(HOME);
-        fs::create_dir_all(home).expect("its directory is made");
+        fs::create_dir_all(home).expect("failed to create the sub-account's home directory");
         let others = before.lines().filter(|line| line.split(':').next() != Some(username));
         let own = password.map(|password| format!("{username}:{}", digest(password)));
         let lines: Vec<String> = others.map(str::to_owned).chain(own).collect();
         let new = accounts.with_extension("new");
-        fs::write(&new, lines.join("\n") + "\n").expect("it is written");
-        fs::rename(new, accounts).expect("it is replaced");
+        fs::write(&new, lines.join("\n") + "\n").expect("failed to write the password file");
+        fs::rename(new, accounts).expect("failed to replace the sub-accounts' password file");
     }
 
     /// Returns the path of the sub-accounts' password file.
@@ -162,7 +162,7 @@ impl Apache {
     /// Panics if `path` does not name a document.
     #[must_use]
     pub fn place(&self, path: &str) -> Place {
-        Place::parse(&self.url(path)).expect("a place")
+        Place::parse(&self.url(path)).expect("invalid WebDAV URL")
     }
 
     /// Returns the production HTTP client, with the main account's credentials.
@@ -173,7 +173,7 @@ impl Apache {
     pub fn client(&self) -> Client {
         morpheus::install_tls();
         let login = Login { username: USER.to_owned(), password: PASSWORD.into() };
-        Client::new(&self.place("registry.json"), login).expect("a client")
+        Client::new(&self.place("registry.json"), login).expect("failed to create the WebDAV client")
     }
 
     /// Returns a registry backend for the directory of the document at `path`, using `http` as its transport.
@@ -218,10 +218,10 @@ impl Apache {
         };
         command.arg("-f").arg(self.dir.path().join("apache.conf")).arg("-DFOREGROUND");
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
-        let mut child = command.spawn().expect("Apache can be started");
+        let mut child = command.spawn().expect("failed to start Apache");
         until("Apache listens", || {
-            let ended = child.try_wait().expect("it can be asked");
-            assert!(ended.is_none(), "Apache ended with {ended:?}: {}", self.log());
+            let ended = child.try_wait().expect("failed to query the child's exit status");
+            assert!(ended.is_none(), "Apache exited with {ended:?}: {}", self.log());
             match &self.host {
                 None => TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok(),
                 // Apache writes its pid file once it is listening.
@@ -236,12 +236,12 @@ impl Apache {
         let Some(mut child) = self.child.take() else {
             return;
         };
-        let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a pid");
+        let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("invalid pid");
         // The process group may have exited already.
         let _ = kill_process_group(group, signal);
         let _ = child.wait();
         let of_mine = || process::of_directory(self.dir.path()).is_empty().then_some(());
-        until("all of Apache is gone", || {
+        until("all Apache processes have exited", || {
             let _ = kill_process_group(group, Signal::KILL);
             of_mine()
         });
@@ -254,7 +254,7 @@ impl Apache {
         fs::write(self.accounts(), "")?;
         if self.setup.tls {
             let names = vec![self.address.ip().to_string()];
-            let made = rcgen::generate_simple_self_signed(names).expect("a certificate");
+            let made = rcgen::generate_simple_self_signed(names).expect("failed to generate a self-signed certificate");
             fs::write(self.certificate(), made.cert.pem())?;
             fs::write(dir.join("key.pem"), made.signing_key.serialize_pem())?;
         }
@@ -299,8 +299,8 @@ impl Apache {
 /// Hashes a password into the format of Apache's password file.
 fn digest(password: &str) -> String {
     let script = "import base64, hashlib, sys; print(base64.b64encode(hashlib.sha1(sys.argv[1].encode()).digest()).decode())";
-    let output = Command::new("python3").args(["-c", script, password]).output().expect("python3");
-    let digest = String::from_utf8(output.stdout).expect("a digest");
+    let output = Command::new("python3").args(["-c", script, password]).output().expect("failed to run python3");
+    let digest = String::from_utf8(output.stdout).expect("the password hash is not UTF-8");
     format!("{{SHA}}{}", digest.trim())
 }
 

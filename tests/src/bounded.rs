@@ -27,14 +27,14 @@ impl Started {
     #[track_caller]
     pub fn new(command: &mut Command) -> Self {
         let what = format!("{command:?}");
-        let said = [(); 2].map(|()| tempfile::tempfile().expect("a file for its output"));
-        let [out, err] = said.each_ref().map(|file| Stdio::from(file.try_clone().expect("its descriptor")));
+        let said = [(); 2].map(|()| tempfile::tempfile().expect("failed to create an output file"));
+        let [out, err] = said.each_ref().map(|file| Stdio::from(file.try_clone().expect("failed to clone a file descriptor")));
         let child = command
             .stdin(Stdio::null())
             .stdout(out)
             .stderr(err)
             .spawn()
-            .unwrap_or_else(|err| panic!("{what}: {err}"));
+            .unwrap_or_else(|err| panic!("failed to start {what}: {err}"));
         Self { child, said, what }
     }
 
@@ -49,8 +49,8 @@ impl Started {
     /// # Panics
     /// Panics if the process cannot be killed or waited for.
     pub fn kill(&mut self) -> ExitStatus {
-        self.child.kill().expect("it is killed");
-        self.child.wait().expect("it is gone")
+        self.child.kill().expect("failed to kill the command");
+        self.child.wait().expect("failed to wait for the killed command")
     }
 
     /// Returns the exit status, or `None` if the process is still running.
@@ -58,7 +58,7 @@ impl Started {
     /// # Panics
     /// Panics if the status cannot be queried.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("wait for a child")
+        self.child.try_wait().expect("failed to query the child's exit status")
     }
 
     /// Waits for the process to exit, and returns its output and exit status.
@@ -76,7 +76,7 @@ impl Started {
             }
             if begun.elapsed() >= LIMIT {
                 let [out, err] = self.said().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-                panic!("{} hangs, having said\n{out}\n{err}", self.what);
+                panic!("timed out waiting for {} to exit; its output so far:\n{out}\n{err}", self.what);
             }
             pause();
         }
@@ -85,7 +85,7 @@ impl Started {
     fn said(&mut self) -> [Vec<u8>; 2] {
         self.said.each_mut().map(|file| {
             let mut bytes = Vec::new();
-            file.rewind().and_then(|()| file.read_to_end(&mut bytes)).expect("its output is read");
+            file.rewind().and_then(|()| file.read_to_end(&mut bytes)).expect("failed to read the command's output");
             bytes
         })
     }

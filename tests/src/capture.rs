@@ -30,10 +30,10 @@ impl Capture {
             .arg(filter.join(" or "))
             .stderr(Stdio::piped())
             .spawn()
-            .expect("tcpdump starts: make test-system installs it");
-        let said = BufReader::new(tcpdump.stderr.take().expect("its stderr"));
+            .expect("failed to start tcpdump: run `make test-system` to install it");
+        let said = BufReader::new(tcpdump.stderr.take().expect("tcpdump's stderr is not piped"));
         let mut said = said.lines().map_while(Result::ok);
-        assert!(said.any(|line| line.contains("listening on")), "tcpdump does not listen");
+        assert!(said.any(|line| line.contains("listening on")), "tcpdump exited before it started capturing");
         // Drain stderr, because tcpdump writes to it again when it exits.
         std::thread::spawn(move || said.for_each(drop));
         Self { tcpdump, file: file.to_owned() }
@@ -45,7 +45,7 @@ impl Capture {
     /// Panics if none of them appears before the timeout.
     #[track_caller]
     pub fn shows(&self, texts: &[String]) {
-        crate::wait::until("it is captured", || {
+        crate::wait::until("the capture contains one of the expected texts", || {
             let bytes = fs::read(&self.file).ok()?;
             let sent = String::from_utf8_lossy(&bytes);
             texts.iter().any(|text| sent.contains(text.as_str())).then_some(())
@@ -58,13 +58,13 @@ impl Capture {
     /// Panics if the capture is empty or nearly so (at most 1,000 bytes).
     #[must_use]
     pub fn finds(mut self, texts: &[String]) -> Vec<String> {
-        crate::wait::until("anything is captured", || {
+        crate::wait::until("the capture file exceeds 1,000 bytes", || {
             (fs::metadata(&self.file).ok()?.len() > 1_000).then_some(())
         });
         signal(self.tcpdump.id(), Signal::INT);
-        self.tcpdump.wait().expect("tcpdump ends");
-        let bytes = fs::read(&self.file).expect("a capture");
-        assert!(bytes.len() > 1_000, "nothing was captured");
+        self.tcpdump.wait().expect("failed to wait for tcpdump");
+        let bytes = fs::read(&self.file).expect("failed to read the capture file");
+        assert!(bytes.len() > 1_000, "the capture file is nearly empty");
         let sent = String::from_utf8_lossy(&bytes);
         texts.iter().filter(|text| sent.contains(text.as_str())).cloned().collect()
     }

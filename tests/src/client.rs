@@ -24,13 +24,13 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the servers at `at`. The client reconnects indefinitely.
+    /// Connects to the servers at `addresses`. The client reconnects indefinitely.
     ///
     /// # Panics
     /// Panics if the initial connection does not succeed before the timeout.
     #[must_use]
     pub fn connect(at: &[SocketAddr]) -> Self {
-        let runtime = Runtime::new().expect("a runtime");
+        let runtime = Runtime::new().expect("failed to create a tokio runtime");
         let jetstream = runtime.block_on(connect(at));
         Self { runtime, jetstream }
     }
@@ -43,7 +43,7 @@ impl Client {
     pub fn run<T, F: Future<Output = T>>(&self, job: impl FnOnce(Context) -> F) -> T {
         let job = job(self.jetstream.clone());
         let ended = self.runtime.block_on(async { tokio::time::timeout(HANG, job).await });
-        ended.unwrap_or_else(|_| panic!("hangs: no end after {} s", HANG.as_secs()))
+        ended.unwrap_or_else(|_| panic!("the JetStream client job timed out after {} s", HANG.as_secs()))
     }
 }
 
@@ -57,7 +57,7 @@ pub async fn make(jetstream: &Context, config: stream::Config) -> Stream {
         // Retrying is safe, because creating a stream with the same configuration is idempotent.
         match jetstream.create_stream(config.clone()).await {
             Ok(made) => return made,
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "no stream {}: {err}", config.name),
+            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to create stream {}: {err}", config.name),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -73,7 +73,7 @@ pub async fn existing(jetstream: &Context, name: &str) -> Stream {
     loop {
         match jetstream.get_stream(name).await {
             Ok(found) => return found,
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "no stream {name}: {err}"),
+            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to get stream {name}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -95,7 +95,7 @@ pub async fn put(jetstream: &Context, subject: &str, payload: &str) {
             Err(err) => Err(err),
         };
         let Err(err) = answer else { return };
-        assert!(begun.elapsed() < crate::wait::PATIENCE, "nobody takes {subject}: {err}");
+        assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to publish to {subject}: {err}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -103,7 +103,7 @@ pub async fn put(jetstream: &Context, subject: &str, payload: &str) {
 async fn connect(at: &[SocketAddr]) -> Context {
     let servers: Vec<_> = at
         .iter()
-        .map(|at| format!("nats://{at}").parse::<async_nats::ServerAddr>().expect("an address"))
+        .map(|address| format!("nats://{address}").parse::<async_nats::ServerAddr>().expect("invalid NATS server address"))
         .collect();
     let begun = Instant::now();
     let client = loop {
@@ -114,7 +114,7 @@ async fn connect(at: &[SocketAddr]) -> Context {
         match options.connect(servers.clone()).await {
             Ok(client) => break client,
             // A test may kill a server during the initial connection too.
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "no server among {at:?}: {err}"),
+            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to connect to any of {at:?}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
@@ -164,14 +164,14 @@ impl Publisher {
         Self::patient(at, subject, PATIENCE)
     }
 
-    /// Starts a publisher that resends each message until the timeout `patience` expires.
+    /// Starts a publisher that resends each message until `timeout` expires.
     #[must_use]
     pub fn patient(at: Vec<SocketAddr>, subject: &'static str, patience: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicUsize::new(0));
         let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
         let thread = std::thread::spawn(move || {
-            let runtime = Runtime::new().expect("a runtime");
+            let runtime = Runtime::new().expect("failed to create a tokio runtime");
             runtime.block_on(publish(&at, subject, patience, (&stopped, &counted)))
         });
         Self { stop, count, thread }
@@ -190,11 +190,11 @@ impl Publisher {
     #[must_use]
     pub fn stop(self) -> Published {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the publisher ended well")
+        self.thread.join().expect("the publisher thread panicked")
     }
 }
 
-/// A background reader that receives numbered messages through a durable consumer and acknowledges each one.
+/// A background task that receives numbered messages through a durable consumer and acknowledges each one.
 #[derive(Debug)]
 pub struct Reader {
     stop: Arc<AtomicBool>,
@@ -209,26 +209,26 @@ impl Reader {
         let (stop, taken) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
         let (stopped, into) = (Arc::clone(&stop), Arc::clone(&taken));
         let thread = std::thread::spawn(move || {
-            let runtime = Runtime::new().expect("a runtime");
+            let runtime = Runtime::new().expect("failed to create a tokio runtime");
             runtime.block_on(read(&at, stream, &stopped, &into));
         });
         Self { stop, taken, thread }
     }
 
-    /// Returns how many of `numbers` have not been delivered to the reader.
+    /// Returns how many of `numbers` have not been delivered to the consumer.
     #[must_use]
     pub fn missing(&self, numbers: &[u64]) -> usize {
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.iter().filter(|number| !taken.contains(number)).count()
     }
 
-    /// Stops the reader.
+    /// Stops the consumer.
     ///
     /// # Panics
-    /// Panics if the reader thread panicked.
+    /// Panics if the consumer thread panicked.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the reader ended well");
+        self.thread.join().expect("the consumer thread panicked");
     }
 }
 

@@ -9,17 +9,17 @@ use forest_core::registry::{
 use forest_core::testing::claimed;
 
 /// The forest id of these nodes. It is separate so that other forests do not see them.
-pub const CROWD: &str = "crowd";
+pub const CROWD: &str = "concurrent";
 
 /// Registers `count` nodes, named with `label` and a number, and returns the time until the last one was registered.
 ///
-/// The nodes coordinate only through the lease. With `together`, they use group commit as agents do: a waiting node
+/// The nodes coordinate only through the lease. With `group_commit`, they use group commit as agents do: a waiting node
 /// leaves its entry for the lease holder to write.
 ///
 /// # Panics
 /// Panics if a node cannot register within ten minutes.
 pub fn enter<D: Door>(open: impl Fn() -> D + Sync, label: &str, count: usize, together: bool) -> Duration {
-    let forest: ForestId = CROWD.parse().expect("an id");
+    let forest: ForestId = CROWD.parse().expect("invalid forest id");
     let limits = Limits { give_up: Duration::from_secs(600), ..Limits::default() };
     let enter = |number: usize| {
         let name = format!("{label}-{number}");
@@ -28,7 +28,7 @@ pub fn enter<D: Door>(open: impl Fn() -> D + Sync, label: &str, count: usize, to
         let options = UpdateOptions { create_missing: true, intent, ..UpdateOptions::default() };
         let change = |registry: &Registry| claim(registry, &wanted).map(|change| change.registry);
         let done = update(&open(), &SystemClock, &Owner::current(&name), &limits, &options, change);
-        done.unwrap_or_else(|err| panic!("{name}: {err}"));
+        done.unwrap_or_else(|err| panic!("failed to register {name}: {err}"));
     };
     let begun = Instant::now();
     std::thread::scope(|scope| {

@@ -110,9 +110,9 @@ impl Site {
     #[must_use]
     pub fn door(&self, path: &str) -> WebDav {
         morpheus::install_tls();
-        let place = Place::parse(&self.url(path)).expect("a place");
+        let place = Place::parse(&self.url(path)).expect("invalid WebDAV URL");
         let login = Login { username: USER.to_owned(), password: PASSWORD.into() };
-        let client = Client::new(&place, login).expect("a client");
+        let client = Client::new(&place, login).expect("failed to create the WebDAV client");
         WebDav::new(place, Box::new(client))
     }
 }
@@ -127,10 +127,10 @@ impl Server {
     fn start(maker: Maker) -> Self {
         let ip = Ipv4Addr::new(127, rand::random_range(100..120), rand::random(), rand::random_range(1..255));
         let dir = tempfile::Builder::new().prefix("dav.").tempdir_in("/dev/shm");
-        let dir = dir.or_else(|_| tempfile::tempdir()).expect("a directory");
+        let dir = dir.or_else(|_| tempfile::tempdir()).expect("failed to create a directory");
         let mut server = Self { dir, address: (ip, PORT).into(), child: None };
         for name in ["root", "temp"] {
-            fs::create_dir(server.dir.path().join(name)).expect("a directory");
+            fs::create_dir(server.dir.path().join(name)).expect("failed to create a directory");
         }
         server.run(maker);
         server
@@ -142,16 +142,16 @@ impl Server {
 
     fn run(&mut self, maker: Maker) {
         let log = self.dir.path().join("log");
-        let output = fs::File::create(&log).expect("a log");
+        let output = fs::File::create(&log).expect("failed to create the server's log file");
         let mut command = self.command(maker);
         command.current_dir(self.dir.path()).env("HOME", self.dir.path()).env_remove("XDG_CONFIG_HOME");
         command.process_group(0).stdin(Stdio::null());
-        command.stdout(output.try_clone().expect("a descriptor")).stderr(output);
-        let mut child = command.spawn().expect("it can be started");
-        until("the server listens", || {
-            let ended = child.try_wait().expect("it can be asked");
+        command.stdout(output.try_clone().expect("failed to clone a file descriptor")).stderr(output);
+        let mut child = command.spawn().expect("failed to start the WebDAV server");
+        until("the WebDAV server listens", || {
+            let ended = child.try_wait().expect("failed to query the child's exit status");
             let log = || fs::read_to_string(&log).unwrap_or_default();
-            assert!(ended.is_none(), "{maker:?} ended: {}; `make test-full` installs it", log());
+            assert!(ended.is_none(), "{maker:?} exited: {}; run `make test-full` to install it", log());
             TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok().then_some(())
         });
         self.child = Some(child);
@@ -164,20 +164,20 @@ impl Server {
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.tools");
         let config = |text: String| {
             let path = format!("{dir}/config.json");
-            fs::write(&path, text).expect("its configuration is written");
+            fs::write(&path, text).expect("failed to write the server's configuration");
             path
         };
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "TERM"]).env("PYTHONPATH", tools.join("webdav"));
         match maker {
-            Maker::Apache => unreachable!("it has a module of its own"),
+            Maker::Apache => unreachable!("Apache is started by the apache module"),
             Maker::Lighttpd => {
-                fs::write(format!("{dir}/users"), format!("{USER}:{PASSWORD}\n")).expect("its users");
+                fs::write(format!("{dir}/users"), format!("{USER}:{PASSWORD}\n")).expect("failed to write the password file");
                 command.args(["/usr/sbin/lighttpd", "-D", "-f"]).arg(config(lighttpd(&dir, &ip)))
             }
             Maker::Nginx => {
                 fs::write(format!("{dir}/users"), format!("{USER}:{{PLAIN}}{PASSWORD}\n"))
-                    .expect("its users");
+                    .expect("failed to write the password file");
                 command.args(["/usr/sbin/nginx", "-e", "log", "-p", &dir, "-c"]).arg(config(nginx(&address)))
             }
             Maker::WsgiDav => {
@@ -221,10 +221,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
-        let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a pid");
+        let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("invalid pid");
         // The process group may have exited already.
         let _ = kill_process_group(group, Signal::TERM);
-        until("all of the server is gone", || {
+        until("all WebDAV server processes have exited", || {
             let _ = child.try_wait();
             let gone = process::of_directory(self.dir.path()).is_empty();
             let _ = kill_process_group(group, Signal::KILL);

@@ -27,12 +27,12 @@ impl Disk {
     pub fn holding(node: &Node, dirs: &[&str]) -> Self {
         let at = node.path("disk");
         let mut disk = Self { mounts: Vec::new(), filler: at.join("filler") };
-        fs::create_dir_all(&at).expect("a mountpoint");
+        fs::create_dir_all(&at).expect("failed to create the mountpoint");
         disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE}m"), "tmpfs"], at.clone());
         for dir in dirs {
             let (on, place) = (at.join(dir), node.path(dir));
             for dir in [&on, &place] {
-                fs::create_dir_all(dir).expect("a directory");
+                fs::create_dir_all(dir).expect("failed to create a directory");
             }
             disk.mount(&["--bind", &on.display().to_string()], place);
         }
@@ -40,8 +40,8 @@ impl Disk {
     }
 
     fn mount(&mut self, what: &[&str], at: PathBuf) {
-        let mounted = Command::new("mount").args(what).arg(&at).status().expect("mount can be run");
-        assert!(mounted.success(), "cannot mount {}: are you root?", at.display());
+        let mounted = Command::new("mount").args(what).arg(&at).status().expect("failed to run mount");
+        assert!(mounted.success(), "failed to mount {}: run the test as root", at.display());
         self.mounts.push(at);
     }
 
@@ -51,7 +51,7 @@ impl Disk {
     /// Panics if the filler file cannot be opened.
     pub fn fill(&self) {
         let filler = File::options().append(true).create(true).open(&self.filler);
-        let mut filler = filler.expect("a file on the disk");
+        let mut filler = filler.expect("failed to open the filler file");
         let mut piece: &[u8] = &[1; 1 << 20];
         while !piece.is_empty() {
             if filler.write_all(piece).is_err() {
@@ -63,7 +63,7 @@ impl Disk {
     /// Refills the disk repeatedly until `node` reports that its engine's store is full.
     #[track_caller]
     pub fn fill_until_said(&self, node: &Node) {
-        until("engine:process says engine_store", || {
+        until("check engine:process reports engine_store", || {
             self.fill();
             (node.check("engine:process")["reason"] == "engine_store").then_some(())
         });
@@ -74,7 +74,7 @@ impl Disk {
     /// # Panics
     /// Panics if the disk was not filled.
     pub fn free(&self) {
-        fs::remove_file(&self.filler).expect("the disk was filled");
+        fs::remove_file(&self.filler).expect("failed to remove the filler file");
     }
 }
 

@@ -15,7 +15,7 @@ const EACH: usize = 500;
 pub struct Flood(Vec<Child>);
 
 impl Flood {
-    /// Starts the flood against `to`, which must be in 127.0.0.0/8. Half of the `connections` send an incomplete
+    /// Starts the flood against `target`, which must be in 127.0.0.0/8. Half of the `connections` send an incomplete
     /// request, and the others send nothing. Returns once every connection has been established or has failed.
     ///
     /// # Panics
@@ -24,16 +24,16 @@ impl Flood {
     pub fn start(to: SocketAddr, connections: usize) -> Self {
         let sources = connections.div_ceil(EACH);
         let child = |n: usize| {
-            let from = Ipv4Addr::new(127, 0, 77, u8::try_from(n + 1).expect("fewer than 255 processes"));
+            let from = Ipv4Addr::new(127, 0, 77, u8::try_from(n + 1).expect("a flood supports at most 255 processes"));
             let mut command = Command::new(built("flood"));
             command.args([to.to_string(), from.to_string()]);
             command.args([["half", "idle"][n % 2], &EACH.to_string()]);
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it can be started")
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to start a flood process")
         };
         let mut flood = Self((0..sources).map(child).collect());
         for child in &mut flood.0 {
             let said = child.stdout.take().and_then(|out| BufReader::new(out).lines().next());
-            assert!(matches!(said, Some(Ok(line)) if line == "open"), "a part of the flood has ended");
+            assert!(matches!(said, Some(Ok(line)) if line == "open"), "a flood process exited before it opened its connections");
         }
         flood
     }

@@ -44,7 +44,7 @@ impl HangFs {
     /// Fails if `backing` cannot be opened or FUSE cannot be mounted (no root, or no `/dev/fuse`).
     pub fn mount(backing: &Path, mountpoint: &Path) -> anyhow::Result<Self> {
         let mountpoint =
-            mountpoint.canonicalize().with_context(|| format!("no mountpoint {}", mountpoint.display()))?;
+            mountpoint.canonicalize().with_context(|| format!("failed to resolve mountpoint {}", mountpoint.display()))?;
         let gate = Arc::new(Gate::default());
         let mirror = Mirror::new(backing, Arc::clone(&gate))
             .with_context(|| format!("failed to open {}", backing.display()))?;

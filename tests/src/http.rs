@@ -27,7 +27,7 @@ impl Answer {
     /// Panics if the body is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
-        serde_json::from_str(&self.body).unwrap_or_else(|err| panic!("no JSON ({err}): {}", self.body))
+        serde_json::from_str(&self.body).unwrap_or_else(|err| panic!("the response body is not JSON ({err}): {}", self.body))
     }
 }
 
@@ -41,7 +41,7 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("no HTTP answer: {text}"));
+    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP response: {text}"));
     let (head, body) = text.split_once("\r\n\r\n").ok_or_else(bad)?;
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(bad)?;
     Ok(Answer { code, head: head.to_owned(), body: body.to_owned() })

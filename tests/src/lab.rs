@@ -75,7 +75,7 @@ impl Lab {
     /// Fails if the `ip` command fails.
     pub fn leave(&self, n: usize) -> anyhow::Result<()> {
         let host = self.host(n);
-        until(&format!("nothing runs on {host}"), || {
+        until(&format!("all processes in namespace {host} have exited"), || {
             let pids = ip(&["netns", "pids", &host]).unwrap_or_default();
             let pids: Vec<u32> = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
             pids.iter().for_each(|pid| process::signal(*pid, Signal::KILL));
@@ -124,7 +124,7 @@ impl Lab {
             Ok(_) => Reach::Open,
             Err(err) if err.kind() == io::ErrorKind::ConnectionRefused => Reach::Refused,
             Err(err) if err.kind() == io::ErrorKind::TimedOut => Reach::Dropped,
-            Err(err) => panic!("{to} from host {n}: {err}"),
+            Err(err) => panic!("failed to connect to {to} from host {n}: {err}"),
         }
     }
 
@@ -135,7 +135,7 @@ impl Lab {
     #[must_use]
     pub fn listen(&self, n: usize, at: impl Into<SocketAddr>) -> TcpListener {
         let at = at.into();
-        self.inside(n, move || TcpListener::bind(at)).expect("the address is free")
+        self.inside(n, move || TcpListener::bind(at)).expect("failed to bind the address")
     }
 
     /// Runs a command on host `n` and returns its stdout.
@@ -213,7 +213,7 @@ fn sweep() {
 }
 
 fn ip(args: &[&str]) -> anyhow::Result<String> {
-    let output: Output = Command::new("ip").args(args).output().context("iproute2 is needed")?;
+    let output: Output = Command::new("ip").args(args).output().context("failed to run `ip`: install iproute2")?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`ip {}` failed: {}", args.join(" "), said.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -221,13 +221,13 @@ fn ip(args: &[&str]) -> anyhow::Result<String> {
 
 /// Runs `work` like [`Lab::inside`], in the network namespace named `host`.
 pub(crate) fn on<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
-    let namespace = File::open(format!("/run/netns/{host}")).expect("the host is there");
+    let namespace = File::open(format!("/run/netns/{host}")).expect("failed to open the network namespace");
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
-                .expect("root may enter the host");
+                .expect("failed to enter the network namespace: run the test as root");
             work()
         });
-        thread.join().expect("the thread ends well")
+        thread.join().expect("the thread in the network namespace panicked")
     })
 }

@@ -22,7 +22,8 @@ pub fn server() -> PathBuf {
     pinned(NEWEST_VERSION, "make test")
 }
 
-/// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest embeds.
+/// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest
+/// embeds.
 ///
 /// # Panics
 /// Panics if the binary is not installed.
@@ -50,7 +51,7 @@ pub fn write_unsupported(path: &Path) {
 }
 
 fn pinned(version: &str, installed_by: &str) -> PathBuf {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit is in a workspace");
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit has no parent directory");
     let path = workspace.join(format!(".tools/nats-server-{version}"));
     assert!(path.is_file(), "{} is missing; `{installed_by}` installs it", path.display());
     path

@@ -140,13 +140,13 @@ impl NodeBuilder {
         self
     }
 
-    /// Makes the agent break the registry lease of an unresponsive holder after `stale` milliseconds.
+    /// Makes the agent break the registry lease of an unresponsive holder after `timeout_ms` milliseconds.
     ///
     /// The production timeout is one minute. Tests use a few seconds, which must exceed the time for which a loaded
     /// machine can stall a holder.
     #[must_use]
     pub fn impatient(mut self, stale: u32) -> Self {
-        self.binary = built("impatient-agent");
+        self.binary = built("short-lease-agent");
         self.env("STALE_MS", &stale.to_string())
     }
 
@@ -156,7 +156,7 @@ impl NodeBuilder {
     /// Panics if the directory cannot be created.
     #[must_use]
     pub fn prepare(self) -> Node {
-        let dir = tempfile::Builder::new().prefix("forest-").tempdir().expect("a temp directory");
+        let dir = tempfile::Builder::new().prefix("forest-").tempdir().expect("failed to create a temporary directory");
         let (ip, claim) = claim_address();
         let registry = self.registry.unwrap_or_else(|| dir.path().join("share/registry.json"));
         let at = |name: &str| dir.path().join(name).display().to_string();
@@ -182,7 +182,7 @@ impl NodeBuilder {
             info = at("node-info.json"),
             extra = self.extra,
         );
-        fs::write(dir.path().join("agent.yaml"), config).expect("agent.yaml can be written");
+        fs::write(dir.path().join("agent.yaml"), config).expect("failed to write agent.yaml");
         Node {
             id: self.id,
             ip,
@@ -311,10 +311,10 @@ impl Node {
     /// Panics if the agent cannot be started.
     pub fn start_with(&mut self, binary: &Path) {
         let log =
-            fs::OpenOptions::new().create(true).append(true).open(self.path("agent.log")).expect("agent.log");
+            fs::OpenOptions::new().create(true).append(true).open(self.path("agent.log")).expect("failed to open agent.log");
         let mut command = self.command_of(binary, &["run"]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        self.agent = Some(child.expect("the agent can be started"));
+        self.agent = Some(child.expect("failed to start the agent"));
     }
 
     /// Returns the agent's pid.
@@ -323,7 +323,7 @@ impl Node {
     /// Panics if the agent has not been started.
     #[must_use]
     pub fn agent_pid(&self) -> u32 {
-        self.agent.as_ref().expect("the agent was started").id()
+        self.agent.as_ref().expect("the agent has not been started").id()
     }
 
     /// Returns the address of the NATS client port.
@@ -348,7 +348,7 @@ impl Node {
     /// unhealthy because an engine probe times out.
     #[track_caller]
     pub fn until_code(&self, path: &str, code: u16) -> Answer {
-        until(&format!("{path} answers {code}"), || self.get(path).filter(|answer| answer.code == code))
+        until(&format!("{path} responds with status {code}"), || self.get(path).filter(|answer| answer.code == code))
     }
 
     /// Retries an agent command until it succeeds, because a healthy node can briefly look unhealthy under load.
@@ -380,7 +380,7 @@ impl Node {
     #[track_caller]
     pub fn until_reason(&self, key: &str, reason: &str) -> Value {
         let check = until_value(
-            &format!("{key} says {reason}"),
+            &format!("check {key} reports {reason}"),
             || self.check(key),
             |check| check["reason"] == reason,
         );
@@ -388,7 +388,7 @@ impl Node {
             // An engine that ignores SIGTERM is soon killed, so on a busy machine doctor may miss that state.
             let is_over = || reason == "engine_ignores_term" && self.check(key)["reason"] != reason;
             until_value(
-                &format!("doctor names {reason} first"),
+                &format!("morpheus doctor reports {reason} as its first finding"),
                 || self.doctor(),
                 |first| first["reason"] == reason || is_over(),
             );
@@ -410,10 +410,10 @@ impl Node {
     fn doctor(&self) -> Value {
         let config = self.path("morpheus.yaml");
         let text = format!("registry:\n  type: local\n  path: {}\n", self.registry.display());
-        fs::write(&config, text).expect("a configuration can be written");
+        fs::write(&config, text).expect("failed to write morpheus.yaml");
         let mut morpheus = Command::new(built("morpheus"));
         morpheus.args(["doctor", "grove", "--json", "--config"]).arg(config);
-        morpheus.env("XDG_STATE_HOME", self.path("laptop")).env("XDG_CONFIG_HOME", self.path("laptop"));
+        morpheus.env("XDG_STATE_HOME", self.path("cli")).env("XDG_CONFIG_HOME", self.path("cli"));
         let told = morpheus.output().map(|output| output.stdout).unwrap_or_default();
         serde_json::from_slice::<Value>(&told).unwrap_or_default()["findings"][0].clone()
     }
@@ -421,13 +421,13 @@ impl Node {
     /// Waits until the health report has the status `pass`, and returns it.
     #[track_caller]
     pub fn until_pass(&self) -> Value {
-        until_value(&format!("{} passes", self.id), || self.health(), |health| health["status"] == "pass")
+        until_value(&format!("{} is healthy", self.id), || self.health(), |health| health["status"] == "pass")
     }
 
     /// Waits until the engine is running and returns its pid.
     #[track_caller]
     pub fn engine_pid(&self) -> u32 {
-        until(&format!("{} has an engine", self.id), || {
+        until(&format!("the engine of {} is running", self.id), || {
             self.health()["engine"]["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok())
         })
     }
@@ -443,8 +443,8 @@ impl Node {
     /// Panics if the agent does not exit before the timeout.
     #[track_caller]
     pub fn ended(&mut self) -> Option<i32> {
-        let agent = self.agent.as_mut().expect("the agent was started");
-        let status = until("the agent has ended", || agent.try_wait().expect("it can be waited for"));
+        let agent = self.agent.as_mut().expect("the agent has not been started");
+        let status = until("the agent has exited", || agent.try_wait().expect("failed to query the agent's exit status"));
         self.agent = None;
         status.code()
     }
@@ -471,10 +471,10 @@ impl Node {
 
 impl Node {
     /// Prints the health report and the end of the agent's log, to help diagnose a failed test.
-    #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
+    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn explain(&self) {
         let tail = crate::logs::news(&self.log());
-        eprintln!("--- {}: health {:#}\n--- its agent's last lines:\n{tail}", self.id, self.health());
+        eprintln!("--- {}: health {:#}\n--- end of the agent's log:\n{tail}", self.id, self.health());
     }
 }
 

@@ -23,8 +23,8 @@ pub fn with_own_umask(test: impl FnOnce(fn())) {
         return test(|| _ = umask(Mode::empty()));
     }
     let thread = std::thread::current();
-    let name = thread.name().expect("the harness names a thread after its test");
-    let mut command = Command::new(std::env::current_exe().expect("the test binary has a path"));
+    let name = thread.name().expect("the test thread has no name");
+    let mut command = Command::new(std::env::current_exe().expect("failed to get the test binary's path"));
     let output = bounded::output(command.args([name, "--exact", "--include-ignored"]).env(IS_CHILD, "1"));
     let stdout = String::from_utf8_lossy(&output.stdout);
     // The prefix keeps this output apart from the results of the enclosing run.
@@ -42,7 +42,7 @@ pub fn with_own_umask(test: impl FnOnce(fn())) {
 pub fn check(path: &Path, secrets: &[String]) -> usize {
     let mut faults = Vec::new();
     let count = walk(path, secrets, &mut faults);
-    assert_eq!(faults, [""; 0], "open to others");
+    assert_eq!(faults, [""; 0], "these files have an unsafe owner or mode");
     count
 }
 

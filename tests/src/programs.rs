@@ -12,9 +12,9 @@ use std::process::Command;
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn built(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("the test has a path");
+    let test = std::env::current_exe().expect("failed to get the test binary's path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
-    dir.unwrap_or_else(|| panic!("no {name} near {}; run `cargo build --workspace`", test.display()))
+    dir.unwrap_or_else(|| panic!("binary {name} not found in any directory above {}; run `cargo build --workspace`", test.display()))
         .join(name)
 }
 
@@ -38,5 +38,5 @@ fn put(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
     let temp = path.with_added_extension("new");
     let mut shell = Command::new("/bin/sh");
     let status = shell.args(["-c", commands, "sh"]).args([&temp, path]).arg(argument).status();
-    assert!(status.expect("a shell").success(), "{} cannot be written", path.display());
+    assert!(status.expect("failed to run /bin/sh").success(), "failed to write {}", path.display());
 }

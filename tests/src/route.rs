@@ -16,28 +16,28 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// The rogue server's node name, which no test node uses.
-const NAME: &str = "nobody";
+const NAME: &str = "rogue-server";
 
-/// Issues a certificate for a server at `ip`, valid for `lifetime` starting at `since`.
+/// Issues a certificate for a server at `ip`, valid for `lifetime` starting at `not_before`.
 ///
 /// # Panics
 /// Panics if the certificate cannot be issued.
 #[must_use]
 pub fn certificate(authority: &Authority, ip: IpAddr, since: Timestamp, lifetime: Duration) -> Certificate {
-    let (forest, node) = (&"grove".parse().expect("a forest"), &NAME.parse().expect("a node"));
-    authority.issue(forest, node, &[ip], since, lifetime).expect("a certificate")
+    let (forest, node) = (&"grove".parse().expect("invalid forest id"), &NAME.parse().expect("invalid node id"));
+    authority.issue(forest, node, &[ip], since, lifetime).expect("failed to issue a certificate")
 }
 
-/// Returns the `tls` block for a nats-server's `cluster` section, and writes its certificate files to `dir`. `known` is
-/// the CA that this server trusts.
+/// Returns the `tls` block for a nats-server's `cluster` section, and writes its certificate files to `dir`.
+/// `trusted_ca` is the CA that this server trusts.
 ///
 /// # Panics
 /// Panics if the files cannot be written.
 #[must_use]
 pub fn tls(own: &Certificate, known: &Authority, dir: &Path) -> String {
     let (pem, ca) = (dir.join(format!("{NAME}.pem")), dir.join(format!("{NAME}-ca.pem")));
-    fs::write(&pem, format!("{}{}", own.certificate, own.key.expose())).expect("the certificate is written");
-    fs::write(&ca, &known.certificate).expect("the authority's certificate is written");
+    fs::write(&pem, format!("{}{}", own.certificate, own.key.expose())).expect("failed to write the server certificate");
+    fs::write(&ca, &known.certificate).expect("failed to write the CA certificate");
     format!("tls {{ cert_file: {pem:?}, key_file: {pem:?}, ca_file: {ca:?}, verify: true, timeout: 5 }}")
 }
 
@@ -47,7 +47,7 @@ pub fn tls(own: &Certificate, known: &Authority, dir: &Path) -> String {
 /// Panics if [`tls`] does, or if the forest has no CA.
 #[must_use]
 pub fn as_one_of(record: &Record, ip: IpAddr, dir: &Path) -> String {
-    let authority = record.authority.as_ref().expect("an authority");
+    let authority = record.authority.as_ref().expect("the cluster record has no CA");
     tls(&certificate(authority, ip, Timestamp::now(), LIFETIME), authority, dir)
 }
 
@@ -55,8 +55,7 @@ pub fn as_one_of(record: &Record, ip: IpAddr, dir: &Path) -> String {
 pub trait Stream: Read + Write {}
 impl<T: Read + Write> Stream for T {}
 
-/// Connects to a cluster port as a server of the forest would, with TLS if the forest has a CA. `patience` is the read
-/// timeout.
+/// Connects to a cluster port as a server of the forest would, with TLS if the forest has a CA.
 ///
 /// # Errors
 /// Fails if the TCP connection cannot be established.
@@ -68,14 +67,14 @@ pub fn dial(at: SocketAddr, record: &Record, patience: Duration) -> io::Result<B
     stream.set_read_timeout(Some(patience))?;
     let Some(authority) = &record.authority else { return Ok(Box::new(stream)) };
     let own = certificate(authority, at.ip(), Timestamp::now(), LIFETIME);
-    let pem = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("a certificate");
+    let pem = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("invalid PEM certificate");
     let mut roots = RootCertStore::empty();
-    roots.add(pem(&authority.certificate)).expect("a root");
-    let key = PrivateKeyDer::from_pem_slice(own.key.expose().as_bytes()).expect("a key");
+    roots.add(pem(&authority.certificate)).expect("failed to add the CA to the root store");
+    let key = PrivateKeyDer::from_pem_slice(own.key.expose().as_bytes()).expect("invalid PEM private key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.expect("versions").with_root_certificates(roots);
-    let config = config.with_client_auth_cert(vec![pem(&own.certificate)], key).expect("a client");
+    let config = config.expect("failed to select TLS versions").with_root_certificates(roots);
+    let config = config.with_client_auth_cert(vec![pem(&own.certificate)], key).expect("failed to configure the TLS client certificate");
     let connection = ClientConnection::new(Arc::new(config), ServerName::IpAddress(at.ip().into()));
-    Ok(Box::new(StreamOwned::new(connection.expect("a connection"), stream)))
+    Ok(Box::new(StreamOwned::new(connection.expect("failed to create the TLS connection"), stream)))
 }

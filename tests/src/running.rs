@@ -62,8 +62,8 @@ impl Running {
     /// # Panics
     /// Panics if the process has already been reaped.
     pub fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.pid()).ok().and_then(Pid::from_raw).expect("a pid");
-        rustix::process::kill_process(pid, signal).expect("the child has not been reaped");
+        let pid = i32::try_from(self.pid()).ok().and_then(Pid::from_raw).expect("invalid pid");
+        rustix::process::kill_process(pid, signal).expect("failed to signal the child process");
     }
 
     /// Waits for the process to exit and returns its exit status.
@@ -73,10 +73,10 @@ impl Running {
     pub async fn ended(&mut self) -> LastExit {
         let begun = Instant::now();
         loop {
-            if let Some(status) = self.child.try_wait().expect("wait for a child") {
+            if let Some(status) = self.child.try_wait().expect("failed to query the child's exit status") {
                 return LastExit { code: status.code(), signal: status.signal(), time: String::new() };
             }
-            assert!(begun.elapsed() < HANG, "still running:\n{}", self.lines().join("\n"));
+            assert!(begun.elapsed() < HANG, "timed out waiting for the child process to exit; its log:\n{}", self.lines().join("\n"));
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -86,7 +86,7 @@ impl Running {
     /// # Panics
     /// Panics if the status cannot be queried.
     pub fn runs(&mut self) -> bool {
-        self.child.try_wait().expect("wait for a child").is_none()
+        self.child.try_wait().expect("failed to query the child's exit status").is_none()
     }
 }
 

@@ -3,7 +3,7 @@
 /// The width of the test terminal, in columns.
 pub const WIDTH: u16 = 100;
 
-/// Returns the lines that remain on screen after the output `shown`, without trailing spaces or colours.
+/// Returns the lines that remain on screen after `output`, without trailing spaces or colours.
 #[must_use]
 pub fn left(shown: &str) -> Vec<String> {
     let (mut rows, mut row, mut column) = (vec![Vec::new()], 0_usize, 0_usize);

@@ -39,14 +39,14 @@ done
 mkdir -p /run/units
 at=/run/units/$unit
 file=/etc/systemd/system/$unit.service
-lives() { main=$(cat "$at" 2>/dev/null) && kill -0 "$main" 2>/dev/null; }
+is_running() { main=$(cat "$at" 2>/dev/null) && kill -0 "$main" 2>/dev/null; }
 case $verb in
-is-active) lives ;;
+is-active) is_running ;;
 start)
-    lives && exit 0
+    is_running && exit 0
     touch "$at.wanted"
     setsid "$0" hold "$unit" </dev/null >>/run/journal 2>&1 &
-    until lives; do sleep 0.05; done ;;
+    until is_running; do sleep 0.05; done ;;
 hold)
     while [ -e "$at.wanted" ]; do
         env $(sed -n 's/^Environment=//p' "$file") $(sed -n 's/^ExecStart=//p' "$file") &
@@ -59,9 +59,9 @@ hold)
 disable | stop)
     [ "$verb$now" = disable ] && exit 0
     rm -f "$at.wanted"
-    lives && kill "$main"
+    is_running && kill "$main"
     while [ -e "$at" ]; do sleep 0.05; done ;;
-kill) lives && kill -KILL "$main" ;;
+kill) is_running && kill -KILL "$main" ;;
 esac
 "#;
 
@@ -84,11 +84,11 @@ impl Machines {
     /// Panics without root, iproute2 or openssh-server.
     #[must_use]
     pub fn new(count: usize) -> Self {
-        let home = tempfile::Builder::new().prefix("laptop.").tempdir().expect("a home");
-        let lab = Lab::new(count + 1).expect("root, and iproute2");
+        let home = tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
+        let lab = Lab::new(count + 1).expect("failed to create the test network, which needs root and iproute2");
         let mut all = Self { machines: Vec::new(), home, lab };
         for dir in [".ssh", "bin"] {
-            fs::create_dir(all.path(dir)).expect("a directory");
+            fs::create_dir(all.path(dir)).expect("failed to create a directory");
         }
         let public = key(&all.path(".ssh/id"));
         let (own, mut known) = (all.path(".ssh").display().to_string(), String::new());
@@ -99,25 +99,25 @@ impl Machines {
             let ip = all.lab.address(n + 1);
             let machine = Machine::furnished(&format!("m{n}"));
             for dir in ["etc/ssh", "etc/systemd/system", "run/sshd", "run/systemd/system", "root"] {
-                fs::create_dir_all(machine.path(dir)).expect("a directory");
+                fs::create_dir_all(machine.path(dir)).expect("failed to create a directory");
             }
             // Writing to a String cannot fail.
             let _ = writeln!(known, "{ip} {}", key(&machine.path("etc/ssh/host_key")));
             let _ = writeln!(config, "Host m{n}\n  HostName {ip}\n  User root");
-            fs::write(machine.path("etc/ssh/authorized_keys"), &public).expect("a key");
+            fs::write(machine.path("etc/ssh/authorized_keys"), &public).expect("failed to write authorized_keys");
             // Without a shadow entry, sshd treats the root account as locked.
-            fs::write(machine.path("etc/shadow"), "root:*:1::::::\n").expect("a file");
-            fs::write(machine.path("etc/ssh/sshd_config"), SSHD).expect("a configuration");
+            fs::write(machine.path("etc/shadow"), "root:*:1::::::\n").expect("failed to write /etc/shadow");
+            fs::write(machine.path("etc/ssh/sshd_config"), SSHD).expect("failed to write an ssh configuration file");
             script(&machine.path("usr-local-bin/systemctl"), SYSTEMCTL);
             script(&machine.path("usr-local-bin/journalctl"), JOURNALCTL);
             all.machines.push(machine);
             all.power_on(n);
         }
-        fs::write(all.path(".ssh/known_hosts"), known).expect("keys");
-        fs::write(all.path(".ssh/config"), config).expect("a configuration");
+        fs::write(all.path(".ssh/known_hosts"), known).expect("failed to write known_hosts");
+        fs::write(all.path(".ssh/config"), config).expect("failed to write an ssh configuration file");
         script(&all.path("bin/ssh"), &format!("#!/bin/sh\nexec /usr/bin/ssh -F {own}/config \"$@\"\n"));
         for n in 1..=count {
-            until("sshd answers", || (all.run(n, "true").code == Some(0)).then_some(()));
+            until("sshd accepts logins", || (all.run(n, "true").code == Some(0)).then_some(()));
         }
         all
     }
@@ -181,17 +181,17 @@ impl Machines {
 fn key(path: &std::path::Path) -> String {
     let mut command = Command::new("ssh-keygen");
     let made = command.args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(path).status();
-    assert!(made.is_ok_and(|status| status.success()), "ssh-keygen is needed (openssh-client)");
-    fs::read_to_string(path.with_extension("pub")).expect("its public half").trim().to_owned()
+    assert!(made.is_ok_and(|status| status.success()), "failed to run ssh-keygen: install openssh-client");
+    fs::read_to_string(path.with_extension("pub")).expect("failed to read the public key").trim().to_owned()
 }
 
 impl Drop for Machines {
-    #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
+    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         for machine in self.machines.iter().filter(|_| std::thread::panicking()) {
             let journal = fs::read_to_string(machine.path("run/journal")).unwrap_or_default();
             let tail: Vec<&str> = journal.lines().rev().take(40).collect();
-            eprintln!("--- the journal of {}:", machine.name);
+            eprintln!("--- journal of {}:", machine.name);
             tail.iter().rev().for_each(|line| eprintln!("{line}"));
         }
     }

@@ -20,7 +20,7 @@ pub async fn numbers(js: &Context, name: &str) -> HashSet<u64> {
         match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
             Ok(Ok(numbers)) => return numbers,
             failed if begun.elapsed() < PATIENCE => drop(failed),
-            failed => panic!("{name} cannot be read: {failed:?}\n{:#?}", state_of(js, name).await),
+            failed => panic!("failed to read stream {name}: {failed:?}\n{:#?}", state_of(js, name).await),
         }
         sleep(Duration::from_millis(200)).await;
     }

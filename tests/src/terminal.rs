@@ -32,19 +32,19 @@ impl Terminal {
     #[track_caller]
     pub fn start(command: &mut Command) -> Self {
         let ours =
-            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a pseudoterminal");
-        grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("it is ours");
+            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("failed to open a pseudoterminal");
+        grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("failed to unlock the pseudoterminal");
         let size = Winsize { ws_row: 40, ws_col: WIDTH, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&ours, size).expect("it has a size");
-        let name = ptsname(&ours, Vec::new()).expect("it has a name");
+        tcsetwinsize(&ours, size).expect("failed to set the terminal size");
+        let name = ptsname(&ours, Vec::new()).expect("failed to get the pseudoterminal's path");
         let path = Path::new(std::ffi::OsStr::from_bytes(name.as_bytes()));
-        let its = File::options().read(true).write(true).open(path).expect("its other end");
-        let end = || Stdio::from(its.try_clone().expect("its descriptor"));
-        let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("it starts");
+        let its = File::options().read(true).write(true).open(path).expect("failed to open the child's side of the pseudoterminal");
+        let end = || Stdio::from(its.try_clone().expect("failed to clone a file descriptor"));
+        let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("failed to start the command");
         // Close our descriptors of the child's side, because reading ends only when the last one is closed.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let keyboard = File::from(ours);
-        let (mut source, screen) = (keyboard.try_clone().expect("its descriptor"), Arc::default());
+        let (mut source, screen) = (keyboard.try_clone().expect("failed to clone a file descriptor"), Arc::default());
         let shown = Arc::clone(&screen);
         let reader = std::thread::spawn(move || read_all(&mut source, &shown));
         Self { child, keyboard, screen, reader: Some(reader) }
@@ -71,8 +71,8 @@ impl Terminal {
     /// Panics if neither happens before the timeout.
     #[track_caller]
     pub fn asks(&mut self, text: &str) -> bool {
-        until(&format!("the terminal shows {text:?}, or the command ends"), || {
-            let has_ended = self.child.try_wait().expect("wait for a child").is_some();
+        until(&format!("the terminal shows {text:?}, or the command exits"), || {
+            let has_ended = self.child.try_wait().expect("failed to query the child's exit status").is_some();
             let shows = self.screen().contains(text);
             (shows || has_ended).then_some(shows)
         })
@@ -91,7 +91,7 @@ impl Terminal {
     /// # Panics
     /// Panics if writing to the terminal fails.
     pub fn presses(&mut self, keys: &str) {
-        self.keyboard.write_all(keys.as_bytes()).expect("the terminal takes it");
+        self.keyboard.write_all(keys.as_bytes()).expect("failed to write to the terminal");
     }
 
     /// Waits until the rendered screen contains `text`. Use it for full-screen interfaces.
@@ -101,7 +101,7 @@ impl Terminal {
     #[track_caller]
     pub fn draws(&self, text: &str) {
         let stands = || left(&self.screen()).iter().any(|line| line.contains(text));
-        until(&format!("{text:?} stands on the screen"), || stands().then_some(()));
+        until(&format!("the screen shows {text:?}"), || stands().then_some(()));
     }
 
     /// Presses Ctrl-C. This sends SIGINT only if the terminal is the command's controlling terminal (`setsid --ctty`).
@@ -109,7 +109,7 @@ impl Terminal {
     /// # Panics
     /// Panics if writing to the terminal fails.
     pub fn interrupts(&mut self) {
-        self.keyboard.write_all(b"\x03").expect("the terminal takes it");
+        self.keyboard.write_all(b"\x03").expect("failed to write to the terminal");
     }
 
     /// Waits for the command to exit, and returns its exit status and all its output.
@@ -119,9 +119,9 @@ impl Terminal {
     #[must_use]
     #[track_caller]
     pub fn ended(mut self) -> (ExitStatus, String) {
-        let status = until("the command ends", || self.child.try_wait().expect("wait for a child"));
+        let status = until("the command exits", || self.child.try_wait().expect("failed to query the child's exit status"));
         if let Some(reader) = self.reader.take() {
-            reader.join().expect("all is read");
+            reader.join().expect("the terminal reader thread panicked");
         }
         (status, self.screen())
     }

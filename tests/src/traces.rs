@@ -12,7 +12,7 @@ pub fn files_with(dir: &Path, texts: &[&str]) -> Vec<String> {
     let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let (path, kind) = (entry.path(), entry.file_type().expect("what it is"));
+            let (path, kind) = (entry.path(), entry.file_type().expect("failed to get the file type"));
             if kind.is_dir() {
                 dirs.push(path);
             } else if kind.is_file() {

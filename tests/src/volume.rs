@@ -15,7 +15,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Creates an empty volume and mounts it at `at`. The directory is created if necessary.
+    /// Creates an empty volume and mounts it at `mountpoint`. The directory is created if necessary.
     ///
     /// # Errors
     /// Fails if the volume cannot be mounted.
@@ -23,7 +23,7 @@ impl Volume {
         let mut disk = at.to_owned().into_os_string();
         disk.push(".disk");
         let disk = PathBuf::from(disk);
-        fs::create_dir_all(&disk).with_context(|| format!("no {}", disk.display()))?;
+        fs::create_dir_all(&disk).with_context(|| format!("failed to create {}", disk.display()))?;
         mount("volume", &disk, "tmpfs", MountFlags::empty(), None)
             .with_context(|| format!("failed to mount a tmpfs at {}", disk.display()))?;
         let volume = Self { disk, at: at.to_owned() };
@@ -36,7 +36,7 @@ impl Volume {
     /// # Errors
     /// Fails if the volume cannot be mounted.
     pub fn mount(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(&self.at).with_context(|| format!("no {}", self.at.display()))?;
+        fs::create_dir_all(&self.at).with_context(|| format!("failed to create {}", self.at.display()))?;
         mount_bind(&self.disk, &self.at).with_context(|| format!("failed to mount {}", self.at.display()))
     }
 
@@ -46,7 +46,7 @@ impl Volume {
     /// Fails if the volume is not mounted.
     pub fn unmount(&self) -> anyhow::Result<()> {
         unmount(&self.at, UnmountFlags::DETACH)
-            .with_context(|| format!("{} is not mounted", self.at.display()))
+            .with_context(|| format!("failed to unmount {}", self.at.display()))
     }
 }
 

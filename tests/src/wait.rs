@@ -23,7 +23,7 @@ pub fn timed() {
 /// Polls `condition` until it returns `Some`, and returns the value.
 ///
 /// # Panics
-/// Panics after [`PATIENCE`], with `what` and the caller's location.
+/// Panics after [`PATIENCE`], with `description` and the caller's location.
 #[track_caller]
 pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
@@ -31,12 +31,12 @@ pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(start.elapsed() < PATIENCE, "waited {} s in vain until {what}", PATIENCE.as_secs());
+        assert!(start.elapsed() < PATIENCE, "timed out after {} s waiting until {what}", PATIENCE.as_secs());
         pause_since(start);
     }
 }
 
-/// Polls `look` until its value satisfies `condition`, and returns that value.
+/// Calls `poll` until its value satisfies `condition`, and returns that value.
 ///
 /// # Panics
 /// Panics after [`PATIENCE`], with the last value.
@@ -49,7 +49,7 @@ pub fn until_value<T: Debug>(what: &str, mut look: impl FnMut() -> T, condition:
             return value;
         }
         let seconds = PATIENCE.as_secs();
-        assert!(start.elapsed() < PATIENCE, "waited {seconds} s in vain until {what}; it is {value:#?}");
+        assert!(start.elapsed() < PATIENCE, "timed out after {seconds} s waiting until {what}; last value: {value:#?}");
         pause_since(start);
     }
 }
@@ -66,18 +66,18 @@ pub fn pauses(count: u64) {
 }
 
 /// Sleeps for one poll interval. All polling loops in the tests sleep through this function.
-#[expect(clippy::disallowed_methods, reason = "polling a condition, with a bound")]
+#[expect(clippy::disallowed_methods, reason = "callers poll a condition with a timeout")]
 pub fn pause() {
     std::thread::sleep(PAUSE);
 }
 
-/// Sleeps for a random time of at most `longest`, in order to kill a process at a random moment.
+/// Sleeps for a random time of at most `max_delay`, in order to kill a process at a random moment.
 pub fn random_moment(longest: Duration) {
     moment(longest.mul_f64(rand::random::<f64>()));
 }
 
-/// Sleeps for `after`, in order to inject a fault at a specific moment.
-#[expect(clippy::disallowed_methods, reason = "the moment of a fault is the point; nothing is waited for")]
+/// Sleeps for `delay`, in order to inject a fault at a specific moment.
+#[expect(clippy::disallowed_methods, reason = "the delay times a fault and does not wait for a condition")]
 pub fn moment(after: Duration) {
     std::thread::sleep(after);
 }

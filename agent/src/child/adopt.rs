@@ -95,7 +95,7 @@ fn recorded(record: &Record) -> Recorded<'_> {
     })
 }
 
-/// Finds the child among the processes whose token `may` accepts. Only process group leaders qualify, because the
+/// Finds the child among the processes with an accepted token. Only process group leaders qualify, because the
 /// child's descendants inherit the token. If there are several, the oldest is chosen.
 fn by_token(record: Option<&Record>, prefix: &str, may: impl Fn(&str) -> bool) -> Option<Adopted> {
     let leaders = bearers(prefix).into_iter().filter(|b| b.stat.group == b.id.pid && may(&b.token));
@@ -119,9 +119,9 @@ fn clear(prefix: &str, unwanted: impl Fn(&str) -> bool) {
             return;
         }
         for bearer in &left {
-            tracing::warn!(pid = bearer.id.pid, "killing a process that a child left behind");
+            tracing::warn!(pid = bearer.id.pid, "killing leftover process of an exited child");
             if let Err(err) = process::kill(&bearer.fd) {
-                tracing::warn!(pid = bearer.id.pid, %err, "cannot kill it");
+                tracing::warn!(pid = bearer.id.pid, %err, "failed to kill leftover process");
             }
         }
         for bearer in &left {

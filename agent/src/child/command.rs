@@ -62,7 +62,7 @@ pub struct Command {
 }
 
 impl Command {
-    /// Creates a command that runs `program` in `/` without arguments.
+    /// Creates a command that runs `binary` in `/` without arguments.
     pub fn new(program: impl Into<PathBuf>) -> Self {
         Self {
             program: program.into(),
@@ -148,7 +148,7 @@ impl fmt::Debug for Command {
         let given = self.gifts.env.iter().map(|(name, _)| OsStr::new(name));
         let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(given).collect();
         f.debug_struct("Command")
-            .field("program", &self.program)
+            .field("binary", &self.program)
             .field("args", &self.args)
             .field("env", &names)
             .field("cwd", &self.cwd)

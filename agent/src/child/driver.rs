@@ -149,7 +149,7 @@ impl Driver {
         };
         match Process::new(id, fd) {
             Ok(process) => {
-                tracing::info!(child = self.parts.name, pid = process.pid(), "adopted");
+                tracing::info!(child = self.parts.name, pid = process.pid(), "adopted running child process");
                 self.living = Some(Living { process, token, command, adopted: true, once: false });
                 self.feed(Event::Adopted);
             }
@@ -197,7 +197,7 @@ impl Driver {
 
     fn shut_down(&mut self, done: oneshot::Sender<()>) {
         self.ending = Some(done);
-        self.feed(Event::Want(Goal::Stop("the agent stops".to_owned())));
+        self.feed(Event::Want(Goal::Stop("the agent is shutting down".to_owned())));
     }
 
     async fn started(&mut self, answer: Result<Started, SpawnError>) {
@@ -207,7 +207,7 @@ impl Driver {
         let watched = answer.map(|Started { id, fd }| Process::new(id, fd));
         match watched {
             Ok(Ok(process)) => {
-                tracing::info!(child = self.parts.name, pid = process.pid(), "started");
+                tracing::info!(child = self.parts.name, pid = process.pid(), "child process started");
                 self.spawn_error = None;
                 self.living = Some(Living { process, token, command: Some(command), adopted: false, once });
                 self.feed(Event::Spawned);
@@ -217,7 +217,7 @@ impl Driver {
                 self.feed(Event::SpawnFailed);
             }
             Err(err) => {
-                tracing::warn!(child = self.parts.name, %err, "not started");
+                tracing::warn!(child = self.parts.name, %err, "failed to start child process");
                 self.spawn_error = Some(err);
                 self.feed(Event::SpawnFailed);
             }
@@ -226,7 +226,7 @@ impl Driver {
 
     /// Kills a process that cannot be watched, because the supervisor would not notice its exit.
     async fn cannot_watch(&mut self, token: String, err: &std::io::Error) {
-        let message = format!("cannot watch the process: {err}");
+        let message = format!("failed to monitor the child process: {err}");
         tracing::warn!(child = self.parts.name, message);
         self.spawn_error = Some(SpawnError { kind: SpawnErrorKind::Other, message });
         blocking(move || adopt::sweep(&token)).await;
@@ -240,9 +240,9 @@ impl Driver {
         let Exit { code, signal } = exit;
         let (child, pid) = (self.parts.name.as_str(), process.pid());
         match self.state.phase {
-            Phase::Stopping { .. } => tracing::info!(child, pid, code, signal, "exited, as it was asked to"),
-            _ if self.state.excused => tracing::info!(child, pid, code, signal, "exited, for the next one"),
-            _ => tracing::warn!(child, pid, code, signal, "exited"),
+            Phase::Stopping { .. } => tracing::info!(child, pid, code, signal, "child process stopped on request"),
+            _ if self.state.excused => tracing::info!(child, pid, code, signal, "child process exited for a planned restart"),
+            _ => tracing::warn!(child, pid, code, signal, "child process exited unexpectedly"),
         }
         blocking(move || {
             // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
@@ -270,7 +270,7 @@ impl Driver {
         let (state, actions) = step(state, event, now, &self.parts.limits);
         self.state = state;
         if self.state.crash_loop && !looped {
-            tracing::warn!(child = self.parts.name, "crash loop: tried on at the slow pace");
+            tracing::warn!(child = self.parts.name, "child process is crash-looping; restarting with maximum backoff");
         }
         for action in actions {
             self.act(action);
@@ -285,8 +285,8 @@ impl Driver {
             (Action::Term | Action::Kill, None) => return,
         };
         match signalled {
-            Ok(()) => tracing::info!(child = self.parts.name, ?action, "signalled"),
-            Err(err) => tracing::warn!(child = self.parts.name, ?action, %err, "cannot signal"),
+            Ok(()) => tracing::info!(child = self.parts.name, ?action, "sent signal to child process"),
+            Err(err) => tracing::warn!(child = self.parts.name, ?action, %err, "failed to signal child process"),
         }
     }
 
@@ -394,7 +394,7 @@ async fn answered(pending: Option<&mut Pending>) -> Result<Started, SpawnError> 
     (&mut pending.answer).await.unwrap_or_else(|_| {
         Err(SpawnError {
             kind: SpawnErrorKind::Other,
-            message: "the thread that starts processes is gone".to_owned(),
+            message: "the process spawner thread has exited".to_owned(),
         })
     })
 }

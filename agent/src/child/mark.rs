@@ -29,7 +29,7 @@ pub(super) struct Mark {
 /// Tries to take the spawn lock at `path`. Returns `None` if a spawn is in progress.
 #[expect(
     clippy::disallowed_methods,
-    reason = "no lock that anybody waits for: it tells whether a descriptor is still open in a forked process"
+    reason = "this lock never blocks; it only detects a descriptor that is still open in a forked process"
 )]
 pub(super) fn take(path: &Path) -> io::Result<Option<Mark>> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
@@ -48,11 +48,11 @@ pub(super) async fn clear(path: &Path) {
             Ok(Some(_)) => return,
             Ok(None) if Instant::now() < until => tokio::time::sleep(Duration::from_millis(5)).await,
             Ok(None) => {
-                tracing::warn!(path = %path.display(), "an earlier agent's start still hangs: not waited for");
+                tracing::warn!(path = %path.display(), "timed out waiting for the previous agent's spawn");
                 return;
             }
             Err(err) => {
-                tracing::warn!(path = %path.display(), %err, "cannot see whether a start is under way");
+                tracing::warn!(path = %path.display(), %err, "failed to check the spawn lock");
                 return;
             }
         }

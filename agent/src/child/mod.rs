@@ -2,7 +2,7 @@
 //! module does not know which programs they are.
 //!
 //! ```text
-//!   SupervisorHandle ──► driver (one task per child) ──► machine: pure decisions
+//!   SupervisorHandle ──► task (one per child) ──► state_machine: pure decisions
 //!                          │        │       │
 //!                       spawner   pidfd    log
 //!                     (one thread)      (one thread)
@@ -68,7 +68,7 @@ impl Children {
     pub fn open(state_dir: &Path, runtime_dir: &Path, env: Vec<(OsString, OsString)>) -> Result<Self, Fault> {
         log::make_dir(state_dir).map_err(|err| {
             let dir = state_dir.join("log");
-            Fault::new(Reason::StateDir, format!("cannot make {}: {err}", dir.display()))
+            Fault::new(Reason::StateDir, format!("cannot create log directory {}: {err}", dir.display()))
         })?;
         let instance = crate::instance::of(state_dir, true);
         let instance = instance.map_err(|err| Fault::new(Reason::StateDir, chain(&err)))?;
@@ -98,7 +98,7 @@ impl Children {
         self.supervise_behind(None, name, limits)
     }
 
-    /// Starts a supervisor with an optional pre-start hook, `gate`, which can refuse each start.
+    /// Starts a supervisor with an optional pre-start hook, which can refuse each start.
     pub fn supervise_behind(&self, gate: Option<Gate>, name: &str, limits: Limits) -> SupervisorHandle {
         let log_path = log::path(&self.state_dir, name);
         let log =
@@ -119,5 +119,5 @@ impl Children {
 }
 
 fn no_thread(err: &std::io::Error) -> Fault {
-    Fault::new(Reason::StateDir, format!("cannot start a thread: {err}"))
+    Fault::new(Reason::StateDir, format!("failed to start a supervisor thread: {err}"))
 }

@@ -37,7 +37,7 @@ pub(super) fn kill(fd: impl AsFd) -> io::Result<()> {
     }
 }
 
-/// Returns whether the process behind `fd` has exited or exits within `wait`. A zombie counts as exited.
+/// Returns whether the process behind `fd` has exited or exits within `timeout`. A zombie counts as exited.
 pub(super) fn gone(fd: impl AsFd, wait: std::time::Duration) -> bool {
     let wait = Timespec::try_from(wait).ok();
     let fd = fd.as_fd();
@@ -56,7 +56,7 @@ impl Process {
     /// Wraps the process `id` and its pidfd `fd`. Must be called within a tokio runtime.
     #[expect(
         deprecated,
-        reason = "its successor is unsafe, which this workspace forbids; an OwnedFd keeps what that one asks for"
+        reason = "the replacement API is unsafe, which this workspace forbids; OwnedFd meets its contract"
     )]
     pub(super) fn new(id: ProcessId, fd: OwnedFd) -> io::Result<Self> {
         let own = !matches!(peek(&fd), Err(rustix::io::Errno::CHILD));

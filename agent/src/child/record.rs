@@ -50,12 +50,12 @@ impl Records {
     pub(super) fn open(path: PathBuf) -> Self {
         let children = match std::fs::read(&path) {
             Ok(bytes) => parse(&bytes).unwrap_or_else(|err| {
-                tracing::warn!(path = %path.display(), %err, "damaged; children are looked for in /proc instead");
+                tracing::warn!(path = %path.display(), %err, "corrupt pid records; scanning /proc instead");
                 BTreeMap::new()
             }),
             Err(err) if err.kind() == std::io::ErrorKind::NotFound => BTreeMap::new(),
             Err(err) => {
-                tracing::warn!(path = %path.display(), %err, "unreadable; children are looked for in /proc instead");
+                tracing::warn!(path = %path.display(), %err, "failed to read pid records; scanning /proc instead");
                 BTreeMap::new()
             }
         };
@@ -79,7 +79,7 @@ impl Records {
         };
         if let Err(err) = self.write(&children) {
             let err = crate::fault::chain(&err);
-            tracing::warn!(child = name, err, "children.json is not up to date");
+            tracing::warn!(child = name, err, "failed to update children.json");
         }
     }
 

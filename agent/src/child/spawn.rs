@@ -86,7 +86,7 @@ impl Gate {
         Self(Arc::new(ask))
     }
 
-    /// Returns a hook that calls `ready` first and then this hook.
+    /// Returns a hook that calls `prepare` first and then this hook.
     pub fn after(self, ready: impl Fn() + Send + Sync + 'static) -> Self {
         Self::new(move |command| {
             ready();
@@ -110,7 +110,7 @@ pub(super) struct Spawner {
 }
 
 impl Spawner {
-    /// Starts the thread. `base` is the base environment of every child.
+    /// Starts the thread. `base_env` is the base environment of every child.
     pub(super) fn start(
         records: Arc<Records>,
         mark: PathBuf,
@@ -171,13 +171,13 @@ impl Thread {
         let command = &launch.command;
         let log = log::open_or_make(&launch.log).map_err(|err| SpawnError {
             kind: SpawnErrorKind::Log,
-            message: format!("cannot open the log {}: {err}", launch.log.display()),
+            message: format!("cannot open log file {}: {err}", launch.log.display()),
         })?;
         let log2 = log.try_clone().map_err(|err| refused(command, &err))?;
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
         // this spawn.
         let _mark = mark::take(&self.mark)
-            .inspect_err(|err| tracing::warn!(path = %self.mark.display(), %err, "cannot mark a start"));
+            .inspect_err(|err| tracing::warn!(path = %self.mark.display(), %err, "failed to take the spawn lock"));
         let mut process = std::process::Command::new(&command.program);
         process
             .args(&command.args)
@@ -222,13 +222,13 @@ fn refused(command: &Command, err: &io::Error) -> SpawnError {
     let kind = kind(command, err);
     let program = command.program.display();
     let message = match kind {
-        SpawnErrorKind::Missing => format!("{program} is not there"),
+        SpawnErrorKind::Missing => format!("{program} does not exist"),
         SpawnErrorKind::NotAFile => format!("{program} is not a file"),
-        SpawnErrorKind::NotExecutable => format!("{program} is not executable: chmod +x it"),
-        SpawnErrorKind::WrongFormat => format!("{program} is no program for this machine"),
-        SpawnErrorKind::InterpreterMissing => format!("the interpreter that {program} names is not there"),
+        SpawnErrorKind::NotExecutable => format!("{program} is not executable; run chmod +x {program}"),
+        SpawnErrorKind::WrongFormat => format!("{program} is not a valid executable for this machine"),
+        SpawnErrorKind::InterpreterMissing => format!("the interpreter of {program} does not exist"),
         SpawnErrorKind::WorkingDirectory => {
-            format!("the working directory {} cannot be entered: {err}", command.cwd.display())
+            format!("cannot enter working directory {}: {err}", command.cwd.display())
         }
         _ => format!("cannot start {program}: {err}"),
     };

@@ -103,7 +103,7 @@ impl SupervisorHandle {
         let ended = tokio::time::timeout(bound, wait).await;
         ended.map(drop).map_err(|_| {
             let phase = &self.status.borrow().phase;
-            let message = format!("the child did not end within {bound:?} ({phase:?})");
+            let message = format!("child process did not exit within {bound:?} (phase: {phase:?})");
             Fault::new(Reason::EngineIgnoresTerm, message)
         })
     }

@@ -25,7 +25,7 @@ use crate::node::{ChildName, Limits, Wants};
 use crate::settings::Settings;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
-const FILE_NAME: &str = "companion.conf";
+const FILE_NAME: &str = "admin-server.conf";
 /// Timeout for starting, joining the cluster and getting a response. This normally takes a fraction of a second.
 const VISIT: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_millis(200);
@@ -54,7 +54,7 @@ struct Visit<'a>(&'a Wants);
 
 impl Drop for Visit<'_> {
     fn drop(&mut self) {
-        dismiss(self.0, "its order is done");
+        dismiss(self.0, "the admin request has finished");
     }
 }
 
@@ -66,11 +66,11 @@ fn dismiss(wants: &Wants, reason: &str) {
 impl Companion {
     /// Creates the handle and stops any admin server left by a previous agent run. `binary` is a nats-server.
     pub fn new(settings: Arc<Settings>, binary: Result<PathBuf, Fault>, wants: Wants) -> Self {
-        dismiss(&wants, "nothing is to be ordered");
+        dismiss(&wants, "no admin request is pending");
         Self { settings, binary, wants }
     }
 
-    /// Starts an admin server, retries the request `order` through it until that succeeds, and stops the server.
+    /// Starts an admin server, retries the request `request` through it until that succeeds, and stops the server.
     ///
     /// # Errors
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
@@ -98,7 +98,7 @@ impl Companion {
                     Err(err) => err,
                 };
             if Instant::now() >= until {
-                let message = format!("a companion could not give an order to the cluster: {failed}");
+                let message = format!("system account request through the admin server failed: {failed}");
                 return Err(Fault::new(Reason::WitnessDown, message));
             }
             sleep(RETRY).await;

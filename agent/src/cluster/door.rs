@@ -119,9 +119,9 @@ async fn let_in(settings: &Settings, pid: u32, seen: &watch::Receiver<Seen>) {
                 };
                 match done {
                     Ok(()) if is_open => return,
-                    Ok(()) => return tracing::info!(pid, after = ?since.elapsed(), "clients are let in"),
+                    Ok(()) => return tracing::info!(pid, after = ?since.elapsed(), "opened the client gate"),
                     Err(fault) => {
-                        tracing::warn!(%fault, "the server's door is not open for good yet");
+                        tracing::warn!(%fault, "failed to open the client gate; retrying");
                         sleep(AGAIN).await;
                     }
                 }
@@ -137,7 +137,8 @@ async fn routed(monitor: &Monitor, at: SocketAddr) -> usize {
     routes.into_iter().map(|route| route.remote_id).collect::<BTreeSet<_>>().len()
 }
 
-/// Returns the maximum wait for a server that has routes to `routed` servers in a forest with `others` other nodes.
+/// Returns the maximum wait for a server that has routes to `routed_peers` servers in a forest with `peer_count` other
+/// nodes.
 fn patience(others: usize, routed: usize) -> Duration {
     if (routed + 1) * 2 > others + 1 { TOGETHER } else { ALONE }
 }
@@ -185,19 +186,19 @@ mod tests {
         );
         let settings = Settings::parse(&text, Path::new("agent.yaml")).unwrap();
         let (door, said) =
-            (Door::new(&settings), || fs::read_to_string(dir.path().join("run/nats-server.door")));
+            (Door::new(&settings), || fs::read_to_string(dir.path().join("run/client-gate.conf")));
         door.hang().unwrap();
         assert_eq!(said().unwrap(), OPEN);
         door.shut().unwrap();
-        assert_eq!(said().unwrap(), OPEN, "its store is new");
+        assert_eq!(said().unwrap(), OPEN, "the gate stays open for a new store");
         let log = dir.path().join("data/jetstream/$SYS/_js_/_meta_/msgs");
         fs::create_dir_all(&log).unwrap();
         fs::write(log.join("1.blk"), "x").unwrap();
         door.shut().unwrap();
         assert_eq!(said().unwrap(), SHUT);
         door.hang().unwrap();
-        assert_eq!(said().unwrap(), SHUT, "nobody has opened it");
-        fs::write(dir.path().join("run/nats-server.door"), "max_conn").unwrap();
+        assert_eq!(said().unwrap(), SHUT, "a valid closed gate is left closed");
+        fs::write(dir.path().join("run/client-gate.conf"), "max_conn").unwrap();
         door.hang().unwrap();
         assert_eq!(said().unwrap(), OPEN);
     }

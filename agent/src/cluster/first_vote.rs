@@ -16,7 +16,7 @@ const STARTS: Duration = Duration::from_secs(3);
 /// Interval between attempts to connect to the route port.
 const DIAL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits briefly for a server to accept routes at `at`. A timeout is ignored, so a missing server does not block the
+/// Waits briefly for a server to accept routes at `addr`. A timeout is ignored, so a missing server does not block the
 /// start.
 pub async fn until_listens(at: SocketAddr) {
     let listens = async {

@@ -17,7 +17,7 @@ use crate::node::Limits;
 use crate::settings::Settings;
 
 /// Name of the ingress server's configuration file in `runtime_dir`.
-const FILE_NAME: &str = "front.conf";
+const FILE_NAME: &str = "ingress.conf";
 
 /// Returns the server name of a node's ingress server.
 pub fn name(node: &NodeId) -> String {

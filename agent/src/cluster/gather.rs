@@ -91,8 +91,8 @@ impl Gatherer {
     async fn api(&self) -> Result<Api, Unanswered> {
         let sys = SysAt::of(&self.settings, &self.seen.borrow());
         let SysAt { at, sys, .. } = sys.ok_or_else(|| Unanswered {
-            what: "the system account".to_owned(),
-            why: "no server here takes questions yet".to_owned(),
+            what: "failed to connect to the system account".to_owned(),
+            why: "no local server accepts system requests yet".to_owned(),
         })?;
         self.link.lock().await.to(at, Some(&sys), CONNECT).await
     }

@@ -60,8 +60,8 @@ pub async fn take_over_from_older(
         }
         sleep(PAUSE).await;
     }
-    let why = format!("it did not let another lead within {} s", LIMIT.as_secs());
-    Err(Unanswered { what: "the meta leader".to_owned(), why })
+    let why = format!("timed out after {} s", LIMIT.as_secs());
+    Err(Unanswered { what: "meta leadership transfer to this node".to_owned(), why })
 }
 
 async fn version(api: &Api, name: &str) -> Result<Option<Version>, Unanswered> {

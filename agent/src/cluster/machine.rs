@@ -74,7 +74,7 @@ pub struct Plan {
     /// Whether this node has joined and must release its join slot.
     pub ends_turn: bool,
     /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
-    /// `beside`.
+    /// `bootstrap_founder`.
     pub alone: bool,
     /// The founder, if this node is its bootstrap peer.
     pub beside: Option<String>,
@@ -148,37 +148,38 @@ impl Wait {
         let (reason, message) = match self {
             Self::Secrets => (
                 Reason::SecretsMissing,
-                "the forest's credentials were never read, and no copy of them is kept".to_owned(),
+                "the forest's credentials have not been read from the share and are not cached".to_owned(),
             ),
             Self::Standalone => (
                 Reason::StandaloneStore,
-                "the JetStream store was written by a standalone server; a cluster would delete its streams, so \
-                 nothing is started on it and nothing of it is touched"
+                "the JetStream store was written by a standalone server; the engine is not started on it, \
+                 because joining a cluster would delete its streams"
                     .to_owned(),
             ),
             Self::OtherFounding => (
                 Reason::OtherFounding,
-                "the JetStream store belongs to an earlier forest of this name".to_owned(),
+                "the JetStream store belongs to a previous forest with the same name".to_owned(),
             ),
             Self::Founder(founder) => (
                 Reason::WaitsForFounder,
-                format!("the store is empty and no member reports a meta leader yet; {founder} founded the forest"),
+                format!("the store is empty and no node reports a meta leader yet (founder: {founder})"),
             ),
             Self::FounderLost => (
                 Reason::FounderLost,
-                "this node founded the forest and its store is empty; no member reports a meta leader".to_owned(),
+                "this node is the founder, but its store is empty and no node reports a meta leader".to_owned(),
             ),
             Self::Partner => {
-                let message = "this node founds the group with a partner, once three that were planted together are there";
-                return Fault::new(Reason::WaitsForFounder, message).advise("wait: without them it takes a witness");
+                let message = "waiting for three nodes to register before bootstrapping the meta group";
+                return Fault::new(Reason::WaitsForFounder, message)
+                    .advise("wait; if they do not register in time, this node bootstraps with a witness");
             }
             Self::Turn(node) => (
                 Reason::WaitsForFounder,
-                format!("{node} is joining the group; nodes on empty stores join one after the other"),
+                format!("waiting for {node} to join the meta group and release its join slot"),
             ),
             Self::WitnessLost(name) => (
                 Reason::QuorumLost,
-                format!("the store of the witness {name} is gone, and without it the group has no leader"),
+                format!("the store of witness {name} is missing and the meta group has no leader"),
             ),
         };
         Fault::new(reason, message)
@@ -390,8 +391,8 @@ pub fn staying(nodes: &BTreeSet<String>, record: &Record) -> BTreeSet<String> {
     nodes.iter().filter(|node| !leaves(node)).cloned().collect()
 }
 
-/// Returns the witness assignment that concerns `me`: its previous one while it is leaving, and otherwise the current
-/// one.
+/// Returns the witness assignment that concerns `local_node`: its previous one while it is leaving, and otherwise the
+/// current one.
 pub fn kept_duty<'a>(record: &'a Record, me: &str) -> Option<&'a Duty> {
     let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == me);
     leaving.and_then(|leaving| leaving.witness.as_ref()).or(record.witness.as_ref())
@@ -455,8 +456,8 @@ pub enum SecretsDue {
     Refuse,
 }
 
-/// Decides what to do about the cluster record. `shared` and `kept` say whether the share and the local cache have one.
-/// `others` says whether other nodes are registered.
+/// Decides what to do about the cluster record. `on_share` and `in_cache` say whether the share and the local cache
+/// have one. `has_other_nodes` says whether other nodes are registered.
 pub fn secrets_due(shared: bool, kept: bool, others: bool) -> SecretsDue {
     match (shared, kept, others) {
         (true, _, _) => SecretsDue::Nothing,

@@ -1,7 +1,7 @@
 //! The join marker: a small file in `state_dir` that records how this node entered the meta group. It is written before
 //! the action that it describes.
 //!
-//! - `founding`: this node may start the meta group's first server on an empty store.
+//! - `bootstrapping`: this node may start the meta group's first server on an empty store.
 //! - `joining`: the server was started on an empty store to join, and has not been observed as a member yet.
 //! - `member`: the server has been observed as a member.
 //!

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   registry ─┐
-//!   secrets ──┤
-//!   store ────┼──► machine: pure decisions ──► steps `witness` and `engine`
+//!   record ───┤
+//!   store ────┼──► membership: pure plan ──► steps `witness` and `engine`
 //!   marker ───┤          (may the engine start? which node runs the witness?)
-//!   view ─────┘
+//!   observe ──┘
 //! ```
 //!
 //! A single server in cluster mode never elects a meta leader, and a standalone server cannot join a cluster later

@@ -133,7 +133,7 @@ impl OwnStore {
     /// acceptable but the marker or `store.json` still has to be written.
     ///
     /// # Errors
-    /// Fails with `store_missing` or `store_other` for the wrong store, and with `data_dir` if it cannot be inspected.
+    /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be inspected.
     pub fn check(&self) -> Result<bool, Fault> {
         let twin = self.twin.read();
         let wrong = match self.judge(twin.as_ref())? {
@@ -230,7 +230,7 @@ impl OwnStore {
     fn mark(&self) -> Result<Option<Mark>, Fault> {
         let path = self.data_dir.join(MARK);
         read(&path)
-            .map_err(|err| Fault::new(Reason::DataDir, format!("cannot read {}: {err}", path.display())))
+            .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
     }
 
     fn is_mine(&self, mark: &Mark) -> bool {
@@ -251,41 +251,41 @@ impl OwnStore {
         let dir = self.data_dir.display();
         let moved = twin.filter(|twin| twin.data_dir != self.data_dir);
         let lay = twin.and_then(|twin| twin.volume.as_ref()).map_or(String::new(), |volume| {
-            format!("; it lay on {}, mounted at {}", volume.source, volume.mountpoint.display())
+            format!("; this node's store was on {}, mounted at {}", volume.source, volume.mountpoint.display())
         });
         let by_hand = format!(
-            "is the right volume mounted? Mount it, and the agent goes on by itself; if this is the node's store all the \
-             same, put back from a backup, say: delete {}",
+            "mount the correct volume and the agent continues automatically; if this is the correct store \
+             (for example, restored from a backup), delete {}",
             self.twin.path().display()
         );
         match (wrong, moved) {
             (Wrong::Gone | Wrong::Emptied, Some(twin)) => {
                 let old = twin.data_dir.display();
                 let message = format!(
-                    "this node had its store in {old}; agent.yaml names {dir} now, where there is none"
+                    "no store in {dir}, which agent.yaml now specifies; this node's store was in {old}"
                 );
                 Fault::new(Reason::StoreMissing, message)
-                    .advise(format!("move what is in {old} there: the agent goes on by itself; {LOST}"))
+                    .advise(format!("move the contents of {old} to {dir}; {LOST}"))
             }
             (Wrong::Gone, None) => {
-                let message = format!("this node had a store in {dir}, and there is none now{lay}");
+                let message = format!("this node's store is missing from {dir}{lay}");
                 Fault::new(Reason::StoreMissing, message)
             }
             (Wrong::Emptied, None) => {
-                let message = format!("this node's store in {dir} was emptied: only its mark is there");
+                let message = format!("this node's store in {dir} was emptied: only its marker file remains");
                 Fault::new(Reason::StoreMissing, message)
-                    .advise(format!("put jetstream/ back there: the agent goes on by itself; {LOST}"))
+                    .advise(format!("restore the jetstream/ directory in {dir}; {LOST}"))
             }
             (Wrong::Of { node, forest }, _) => {
-                let message = format!("the store in {dir} is that of {node} of forest {forest}{lay}");
+                let message = format!("the store in {dir} belongs to node {node} of forest {forest}{lay}");
                 Fault::new(Reason::StoreOther, message)
             }
             (Wrong::Older, _) => {
-                let message = format!("what lies in {dir} is an old copy of this node's store{lay}");
+                let message = format!("the store in {dir} is an outdated copy of this node's store{lay}");
                 Fault::new(Reason::StoreOther, message).advise(by_hand)
             }
             (Wrong::Stranger, _) => {
-                let message = format!("the store in {dir} is not the one that this node had{lay}");
+                let message = format!("the store in {dir} is not the one this node used before{lay}");
                 Fault::new(Reason::StoreOther, message).advise(by_hand)
             }
         }
@@ -293,7 +293,7 @@ impl OwnStore {
 }
 
 /// Remedy for a disk that is really lost.
-const LOST: &str = "if it is lost for good: forest-agent restart --accept-empty-store";
+const LOST: &str = "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
 
 fn fresh_id() -> String {
     format!("{:016x}", rand::random::<u64>())
@@ -335,7 +335,7 @@ fn volume(dir: &Path) -> Option<Volume> {
     let mounts = mountinfo::parse(&fs::read("/proc/self/mountinfo").unwrap_or_default());
     let mount = there.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
     Some(mount.map_or_else(
-        || Volume { mountpoint: there.clone(), source: "a file system of its own".to_owned() },
+        || Volume { mountpoint: there.clone(), source: "a separate file system".to_owned() },
         |mount| Volume { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
     ))
 }

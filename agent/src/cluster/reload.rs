@@ -21,26 +21,26 @@ const PAUSE: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Fails with `engine_reload_refused` and the server's message if it rejects the configuration. Fails with
-/// `engine_reload_silent` if it cannot be signalled or logs no result in time.
+/// `engine_reload_unconfirmed` if it cannot be signalled or logs no result in time.
 pub async fn reload(pid: u32, log: &Path) -> Result<(), Fault> {
     let since = Since::now(pid, log).await;
     let silent = |message: String| Fault::new(Reason::EngineReloadSilent, message);
     let target =
-        i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(|| silent(format!("no pid: {pid}")))?;
-    kill_process(target, Signal::HUP).map_err(|err| silent(format!("cannot signal pid {pid}: {err}")))?;
+        i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(|| silent(format!("invalid pid {pid}")))?;
+    kill_process(target, Signal::HUP).map_err(|err| silent(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
     let until = Instant::now() + DEADLINE;
     loop {
         match answer(&since.said().await) {
             Some(Ok(())) => return Ok(()),
             Some(Err(said)) => {
-                let message = format!("nats-server (pid {pid}) goes on with its old configuration: {said}");
+                let message = format!("nats-server (pid {pid}) rejected the new configuration: {said}");
                 let public = Reason::EngineReloadRefused.meaning().trim();
                 return Err(Fault::new(Reason::EngineReloadRefused, message).withhold(public));
             }
             None if Instant::now() >= until => {
                 let seconds = DEADLINE.as_secs();
                 let message =
-                    format!("nats-server (pid {pid}) did not say within {seconds} s that it reloaded");
+                    format!("nats-server (pid {pid}) did not confirm the reload within {seconds} s");
                 return Err(silent(message));
             }
             None => tokio::time::sleep(PAUSE).await,

@@ -29,7 +29,7 @@ pub struct Inputs<'a> {
     pub turns: &'a [Turn],
     /// Nodes that have held their join slot for too long.
     pub stale: &'a BTreeSet<String>,
-    /// Whether `turns` and `nodes` were read from the share recently.
+    /// Whether `join_slots` and `nodes` were read from the share recently.
     pub fresh: bool,
     /// Whether this node's server follows a meta leader.
     pub follows: bool,
@@ -68,16 +68,16 @@ pub fn next(inputs: &Inputs<'_>) -> Next {
         None if !fresh && inputs.deaf && is_spared(inputs) && has_slot(before, nodes.len(), inputs.clock) => {
             Next::Go
         }
-        _ if !fresh => Next::Wait("the registry, by which nodes take turns".to_owned()),
-        Some(turn) => Next::Wait(format!("{}, whose turn it is", turn.node)),
+        _ if !fresh => Next::Wait("the registry, which coordinates restarts".to_owned()),
+        Some(turn) => Next::Wait(format!("{} to finish joining or restarting", turn.node)),
         _ if !late && !is_spared(inputs) => {
-            Next::Wait("other members of the group, which are missing".to_owned())
+            Next::Wait("missing meta group members to return".to_owned())
         }
         None => Next::Take(turns.iter().map(|turn| turn.node.clone()).collect()),
     }
 }
 
-/// Returns whether the node at index `before` may begin a restart at the time `clock`.
+/// Returns whether the node at index `node_index` may begin a restart at the time `unix_time`.
 fn has_slot(before: usize, nodes: usize, clock: u64) -> bool {
     clock % SLOT < OPEN && usize::try_from(clock / SLOT).is_ok_and(|slot| slot % nodes == before)
 }

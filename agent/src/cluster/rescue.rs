@@ -29,7 +29,7 @@ const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
 async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
     if settings.engine.kind == EngineKind::Nimsforest {
-        let message = "NimsForest's server has no system account that could be asked";
+        let message = "cannot restore the quorum: NimsForest's server has no system account user";
         return Err(Fault::new(Reason::NotSupported, message));
     }
     let at = settings.listen.client;
@@ -37,7 +37,7 @@ async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
 }
 
 /// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. The node
-/// `dead` is never returned, even if it is still reported as the leader.
+/// `dead_node` is never returned, even if it is still reported as the leader.
 ///
 /// # Errors
 /// Fails if the local server does not respond.
@@ -85,7 +85,7 @@ async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
 pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), Fault> {
     let api = api(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
-    let failed = |why: String| Fault::new(Reason::QuorumLost, format!("{subject}: {why}"));
+    let failed = |why: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {why}"));
     let asked = api.heard(subject, json!({"quorum_needed": 1}).to_string().into(), ASK).await;
     let unsupported = || {
         let message =
@@ -97,7 +97,7 @@ pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), 
         if error["err_code"] == NOT_ENABLED_FOR_ACCOUNT {
             return Err(unsupported());
         }
-        return Err(failed(error.get("description").and_then(Value::as_str).unwrap_or("refused").to_owned()));
+        return Err(failed(error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned()));
     }
     let until = Instant::now() + ELECTION;
     while Instant::now() < until {
@@ -107,8 +107,9 @@ pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), 
         tokio::time::sleep(PAUSE).await;
     }
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
-    let advice = "a server that has had no route since it started holds no election; bring one of the other nodes back";
-    Err(failed(format!("no leader within {} s", ELECTION.as_secs())).advise(advice))
+    let advice = "bring one of the other nodes back; a server that has had no route since it started \
+                  does not hold an election";
+    Err(failed(format!("no meta leader elected within {} s", ELECTION.as_secs())).advise(advice))
 }
 
 fn fault(err: &Unanswered) -> Fault {
@@ -119,7 +120,8 @@ fn fault(err: &Unanswered) -> Fault {
 mod tests {
     use super::*;
 
-    /// Waits for a leader on a fake server that is down for `away` seconds and reports a leader after `led` seconds.
+    /// Waits for a leader on a fake server that is down for `down_secs` seconds and reports a leader after
+    /// `leader_after_secs` seconds.
     async fn told(away: u64, led: u64) -> Result<bool, Reason> {
         let begun = Instant::now();
         let ask = async || match begun.elapsed().as_secs() {

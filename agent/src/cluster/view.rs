@@ -82,7 +82,7 @@ async fn ask_leader(monitor: &Monitor, peers: &[Node], leader: &str) -> Option<G
 
 async fn ask_as_sys(link: &mut Link, at: SysAt, deadline: Duration) -> (Option<Group>, Vec<Stray>) {
     let SysAt { at, sys, witness } = at;
-    let unknown = |err| tracing::debug!(%err, "the system account cannot be asked");
+    let unknown = |err| tracing::debug!(%err, "system account query failed");
     let api = match link.to(at, Some(&sys), deadline).await {
         Ok(api) => api,
         Err(err) => {

@@ -45,7 +45,7 @@ pub fn delete_stores(settings: &Settings) -> Result<(), Fault> {
         if let Err(err) = deleted
             && err.kind() != std::io::ErrorKind::NotFound
         {
-            return Err(Fault::new(Reason::StateDir, format!("cannot delete {}: {err}", path.display())));
+            return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
         }
     }
     Ok(())
@@ -91,9 +91,9 @@ fn in_path(path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
     let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
     let found = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
     found.map(|path| Program { path, download: None }).ok_or_else(|| {
-        Fault::new(Reason::NoWitness, "there is no nats-server in PATH to be the witness beside NimsForest").advise(
-            "put one of the same minor version as the server inside NimsForest into PATH (/health tells that version), or \
-             set witness.binary; any other does not get on with it",
+        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness").advise(
+            "install nats-server in PATH or set witness.binary; it must have the same minor version as \
+             NimsForest's embedded server (see /health)",
         )
     })
 }

@@ -40,7 +40,7 @@ pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> Comm
         print(&in_words(&report));
         if !lost.is_empty() {
             let lost = lost.join(", ");
-            print(&format!("lost with the old store, for they had no other copy, and empty now: {lost}"));
+            print(&format!("these streams had no other replica and are now empty: {lost}"));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -51,7 +51,7 @@ async fn begin(settings: &Settings, limit: Duration) -> Result<(HealthReport, Ve
     let report = status::ask(settings).await?;
     match own.check() {
         Ok(_) if own.accepted().is_none() => {
-            explain("this node's store is there: nothing is lost, and nothing was done");
+            explain("this node's store still exists, so there is no loss to accept; nothing was changed");
             return Ok((report, Vec::new()));
         }
         // A previous run of this command was interrupted.
@@ -59,13 +59,14 @@ async fn begin(settings: &Settings, limit: Duration) -> Result<(HealthReport, Ve
         Err(fault) if fault.reason == Reason::StoreMissing => {
             if !is_anybody_there(settings, &report).await? {
                 let message = format!(
-                    "no other node of forest {} answers, whose group this one could join empty; nothing was done",
+                    "cannot rejoin with an empty store: no other node of forest {} is reachable; nothing \
+                     was changed",
                     settings.forest
                 );
                 return Err(Fault::new(Reason::FounderLost, message).into());
             }
             own.accept_loss()?;
-            explain("the node begins anew on an empty store");
+            explain("starting the node with an empty store");
         }
         Err(fault) => return Err(fault.into()),
     }

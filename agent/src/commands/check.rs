@@ -66,7 +66,7 @@ impl Line {
         let brings = |line: &&Self| line.status == Outlook::WouldChange && line.reason == self.reason;
         match before.iter().find(brings).filter(|_| self.reason.is_some()) {
             Some(line) if self.status == Outlook::WouldFail => {
-                let detail = format!("looked at once `{}` is done", line.name);
+                let detail = format!("can be checked only after step `{}` is applied", line.name);
                 Self { status: Outlook::WouldChange, detail, reason: None, ..self }
             }
             _ => self,
@@ -84,7 +84,7 @@ impl Line {
             Some(check) if self.status == Outlook::WouldChange => Self {
                 name: self.name,
                 status: Outlook::WouldFail,
-                detail: format!("the running agent says: {}", check.output),
+                detail: format!("the running agent reports: {}", check.output),
                 reason: check.reason.clone(),
             },
             _ => self,
@@ -130,7 +130,7 @@ async fn look(settings: &Arc<Settings>, common: &Common, environment: &Environme
         let line = match (name, &running) {
             (StepName::Engine, running) => engine(settings, environment, running.as_ref(), &lines).await,
             (StepName::Leave | StepName::TakeOver | StepName::Witness, Some(_)) => {
-                Line::new(name.as_str(), Ok(Look::Stands("the running agent sees to it".to_owned())))
+                Line::new(name.as_str(), Ok(Look::Stands("handled by the running agent".to_owned())))
             }
             _ => match held(name, &lines) {
                 Some(line) => line,
@@ -153,8 +153,8 @@ fn held(name: StepName, lines: &[Line]) -> Option<Line> {
     let needed = name.needs().iter().max_by_key(|needed| outlook(**needed, lines) as u8)?;
     match outlook(*needed, lines) {
         Outlook::Ok => None,
-        Outlook::WouldChange => Some(waits(name, &format!("looked at once `{}` is done", needed.as_str()))),
-        Outlook::WouldFail => Some(fails(name, &format!("cannot be reached without `{}`", needed.as_str()))),
+        Outlook::WouldChange => Some(waits(name, &format!("can be checked only after step `{}` is applied", needed.as_str()))),
+        Outlook::WouldFail => Some(fails(name, &format!("blocked because step `{}` would fail", needed.as_str()))),
     }
 }
 
@@ -218,15 +218,15 @@ async fn engine(
         let fatal = [CheckName::EngineProcess, CheckName::NatsServer].map(|name| &report.checks[name]);
         let worst = if fatal[1].status > fatal[0].status { fatal[1] } else { fatal[0] };
         let status = if worst.status == Status::Fail { Outlook::WouldFail } else { Outlook::Ok };
-        let detail = format!("the running agent says: {}", worst.output);
+        let detail = format!("the running agent reports: {}", worst.output);
         return Line { name: name.as_str(), status, detail, reason: worst.reason.clone() };
     }
     if let Err(fault) = preflight::ports(settings) {
         return Line::new(name.as_str(), Err(fault));
     }
     match outlook(StepName::Binaries, lines) {
-        Outlook::WouldFail => return fails(name, "cannot be started without its executable"),
-        Outlook::WouldChange => return waits(name, "started once its executable is fetched"),
+        Outlook::WouldFail => return fails(name, "cannot start without the engine binary"),
+        Outlook::WouldChange => return waits(name, "would start after the engine binary is downloaded"),
         Outlook::Ok => {}
     }
     let binary = settings.engine.binary.display();
@@ -235,7 +235,7 @@ async fn engine(
     {
         return Line::new(name.as_str(), Err(fault));
     }
-    waits(name, &format!("no agent runs here; `forest-agent run` would start {binary}"))
+    waits(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
 
 /// Validates a generated configuration with nats-server, in a temporary directory.
@@ -297,7 +297,7 @@ mod tests {
             time: String::new(),
             observed_value: serde_json::Value::Null,
             observed_unit: String::new(),
-            output: "the server refuses".to_owned(),
+            output: "the server rejected the password".to_owned(),
             reason: reason.map(Into::into),
             peers: None,
             not_current: Vec::new(),
@@ -306,7 +306,7 @@ mod tests {
             || Line::new("share", Ok(Look::Differs(Fault::new(Reason::ShareNotMounted, "not mounted"))));
         let line = due().unless_tried(Some(&check(Some(Reason::ShareWrongPassword))));
         assert_eq!((line.status, line.reason), (Outlook::WouldFail, Some(Reason::ShareWrongPassword.into())));
-        assert_eq!(line.detail, "the running agent says: the server refuses");
+        assert_eq!(line.detail, "the running agent reports: the server rejected the password");
         for told in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
             assert_eq!(due().unless_tried(Some(&check(told))).status, Outlook::WouldChange, "{told:?}");
         }
@@ -317,21 +317,21 @@ mod tests {
 
     #[test]
     fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
-        let due = |reason| Line::new("secrets", Ok(Look::Differs(Fault::new(reason, "not there yet"))));
+        let due = |reason| Line::new("secrets", Ok(Look::Differs(Fault::new(reason, "not created yet"))));
         let waits =
-            || Line::new("registry", Err(Fault::new(Reason::SecretsMissing, "waits for the secrets")));
+            || Line::new("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
         let line = waits().in_turn(&[due(Reason::SecretsMissing)]);
         assert_eq!((line.status, line.reason), (Outlook::WouldChange, None));
         assert_eq!(waits().in_turn(&[due(Reason::DataDir)]).status, Outlook::WouldFail);
-        assert_eq!(waits().in_turn(&[waits()]).status, Outlook::WouldFail, "nobody brings them");
+        assert_eq!(waits().in_turn(&[waits()]).status, Outlook::WouldFail, "no earlier step provides the secrets");
     }
 
     #[test]
     fn failure_line_includes_the_remedy() {
-        let fault = Fault::new(Reason::EngineMissing, "there is no /opt/x");
+        let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
         let text = render(&[Line::new("binaries", Err(fault))], false);
         assert!(
-            text.contains("WOULD FAIL") && text.contains("[engine_missing] there is no /opt/x; install it")
+            text.contains("WOULD FAIL") && text.contains("[engine_missing] /opt/x does not exist; install the binary")
         );
     }
 }

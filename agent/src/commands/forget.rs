@@ -84,16 +84,16 @@ impl Told {
     fn json(&self, settings: &Settings, node: &NodeId) -> Value {
         json!({
             "forest_id": settings.forest.as_str(), "node_id": node.as_str(), "status": "forgotten",
-            "rescued": self.rescued, "lowered": self.lowered, "leaderless": self.leaderless, "error": null,
+            "rescued": self.rescued, "scaled_down": self.lowered, "leaderless": self.leaderless, "error": null,
         })
     }
 
     fn text(&self, settings: &Settings, node: &NodeId) -> String {
         let forest = &settings.forest;
         if self.already {
-            return format!("{node} is out of forest {forest} already");
+            return format!("{node} has already been removed from forest {forest}");
         }
-        let rescued = if self.rescued { "the quorum is back; " } else { "" };
+        let rescued = if self.rescued { "restored the quorum; " } else { "" };
         let leaderless = match &self.leaderless[..] {
             [] => String::new(),
             streams => format!(
@@ -106,10 +106,10 @@ impl Told {
             0 => String::new(),
             _ => {
                 let streams = self.lowered.iter().cloned().collect::<Vec<_>>().join(", ");
-                format!("\nwith fewer replicas now, for fewer nodes stay: {streams}")
+                format!("\nstreams scaled down to fit the remaining nodes: {streams}")
             }
         };
-        format!("{rescued}{node} is out of the group and of forest {forest}{lowered}{leaderless}")
+        format!("{rescued}removed {node} from the meta group and from forest {forest}{lowered}{leaderless}")
     }
 }
 
@@ -117,7 +117,7 @@ impl Forget<'_> {
     async fn run(self, lane: Arc<Lane>) -> Result<Told, Failure> {
         let dir = register::open(self.settings, lane, false).await?;
         let dir =
-            dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry's directory went away"))?;
+            dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
         let (registry, record) = self.read(&dir).await?;
         if self.is_out(&registry, &record) {
             return Ok(Told { already: true, ..Told::default() });
@@ -126,12 +126,12 @@ impl Forget<'_> {
         status::ask(self.settings).await?;
         let leader = rescue::leader(self.settings, &record, self.node.as_str()).await?;
         if leader.is_none() && !self.rescue {
-            let message = format!("the group has no leader, so that it cannot take {} out", self.node);
+            let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
             let advice = match self.settings.engine.kind {
                 EngineKind::NatsServer => {
-                    format!("if its host is gone for good: forest-agent forget {} --rescue", self.node)
+                    format!("if the node is permanently lost, run `forest-agent forget {} --rescue`", self.node)
                 }
-                EngineKind::Nimsforest => "start it again: beside NimsForest no quorum is rescued".to_owned(),
+                EngineKind::Nimsforest => "restart the dead node; --rescue is not supported with NimsForest".to_owned(),
             };
             return Err(Fault::new(Reason::QuorumLost, message).advise(advice).into());
         }
@@ -151,7 +151,7 @@ impl Forget<'_> {
         let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
         let secrets = self.keeper.current(dir).await?;
         let record = secrets.record().cloned().ok_or_else(|| {
-            Fault::new(Reason::SecretsMissing, format!("forest {} is not founded", self.settings.forest))
+            Fault::new(Reason::SecretsMissing, format!("forest {} has not been bootstrapped", self.settings.forest))
         })?;
         Ok((registry, record))
     }
@@ -170,13 +170,13 @@ impl Forget<'_> {
     async fn judge(&self, registry: &Registry, record: &Record) -> Result<(), Failure> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
-            let message = format!("{node} is this very node");
+            let message = format!("cannot forget {node}: it is the node that this command is running on");
             return Err(Fault::new(Reason::NodeLives, message).into());
         }
         if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node != node.as_str()) {
-            let stage = if leaving.stage == Stage::Stopped { "is being taken out" } else { "leaves" };
+            let stage = if leaving.stage == Stage::Stopped { "is being removed" } else { "is leaving" };
             let error =
-                anyhow!("{} {stage}; one node at a time: run it again when that is done", leaving.node);
+                anyhow!("{} {stage}, and only one node can be removed at a time; retry when it has finished", leaving.node);
             return Err(Failure::new(Reason::Busy.code(), error));
         }
         let Some(entry) = self.entry(registry) else {
@@ -186,12 +186,12 @@ impl Forget<'_> {
             let known: Vec<_> =
                 registry.entries(&settings.forest).into_iter().map(|entry| entry.id).collect();
             let message =
-                format!("forest {} has no node {node}; it has {}", settings.forest, known.join(", "));
+                format!("forest {} has no node {node} (known nodes: {})", settings.forest, known.join(", "));
             return Err(Fault::new(Reason::NodeUnknown, message).into());
         };
         match self.answers(&entry).await {
             Some(what) => {
-                Err(Fault::new(Reason::NodeLives, format!("{what} of {node} answers at {}", entry.ip)).into())
+                Err(Fault::new(Reason::NodeLives, format!("{node} is not dead: its {what} responds at {}", entry.ip)).into())
             }
             None => Ok(()),
         }
@@ -204,10 +204,10 @@ impl Forget<'_> {
         if agent
             .is_ok_and(|found| found.node_id == entry.id && found.forest_id == self.settings.forest.as_str())
         {
-            return Some("the agent");
+            return Some("agent");
         }
         let varz = Monitor::new(ASK).ok()?.varz((ip, entry.monitor_port()).into()).await;
-        varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("the server")
+        varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
     }
 
     /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
@@ -233,7 +233,7 @@ impl Forget<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        let message = format!("{} is not out yet; the agents go on by themselves", self.node);
+        let message = format!("timed out waiting for {} to be removed; the removal continues in the background", self.node);
         Err(Fault::new(Reason::Leaving, message).into())
     }
 
@@ -245,9 +245,9 @@ impl Forget<'_> {
         missing
     }
 
-    /// Scales down the streams that have more than `count` replicas. Returns `true` if any such stream was found or a
-    /// stream was missing from the listing. Leaderless streams are not updated, because the server could recreate them
-    /// empty.
+    /// Scales down the streams that have more than `max_replicas` replicas. Returns `true` if any such stream was found
+    /// or a stream was missing from the listing. Leaderless streams are not updated, because the server could recreate
+    /// them empty.
     async fn lower(&self, count: usize, lowered: &mut BTreeSet<String>) -> Result<bool, Unanswered> {
         let api = Api::connect(self.settings.listen.client, ASK).await?;
         let listed = api.list().await?;

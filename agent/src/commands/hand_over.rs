@@ -35,7 +35,7 @@ pub(super) async fn hand_over(settings: &Settings, limit: Duration) -> bool {
             Heir::NotNow | Heir::Nobody => return false,
         }
     };
-    explain(&format!("NimsForest goes to {heir} first, and is away for some seconds"));
+    explain(&format!("moving NimsForest to {heir} first; it will be unavailable for a few seconds"));
     let (begun, mut wish) = (Instant::now(), Wish::of(&ledger, &heir));
     while begun.elapsed() < limit.min(PATIENCE) {
         let is_away = status::ask(settings).await.is_ok_and(|report| report.role != Role::Active);
@@ -49,7 +49,7 @@ pub(super) async fn hand_over(settings: &Settings, limit: Duration) -> bool {
     wish.take_back().await;
     let is_here = status::ask(settings).await.is_ok_and(|report| report.role == Role::Active);
     if is_here {
-        explain(&format!("{heir} did not take NimsForest over: it is started again here"));
+        explain(&format!("switchover to {heir} failed; restarting NimsForest on this node"));
     }
     !is_here
 }

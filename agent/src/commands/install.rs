@@ -25,8 +25,8 @@ pub(super) const SYSTEMD_RUNS: &str = "/run/systemd/system";
 pub(super) fn run(settings: &Settings, common: &Common, environment: &Environment) -> CommandResult {
     preflight::supported_binaries(settings, environment.path())?;
     if !Path::new(SYSTEMD_RUNS).is_dir() {
-        let message = "this machine is not run by systemd (no /run/systemd/system), so there is no unit to install; \
-                       run `forest-agent run` under the supervisor that you have";
+        let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
+             exist); run `forest-agent run` under your own process supervisor";
         return Err(Failure::new("no_systemd", anyhow!(message)));
     }
     let done = install(settings, common, environment).map_err(|err| Failure::new("install_failed", err))?;
@@ -35,10 +35,10 @@ pub(super) fn run(settings: &Settings, common: &Common, environment: &Environmen
         print_json(&json!({"unit": path, "action": if done == Done::Stands { "none" } else { "written" }}));
     } else {
         let what = match done {
-            Done::Stands => "stands as it should, enabled and started",
+            Done::Stands => "up to date, enabled and started",
             Done::Started => "written, enabled and started",
             Done::Renewed => {
-                "written anew; the agent that ran makes way for one by it, and the engine goes on"
+                "updated; the agent is restarting with the new unit, and the engine keeps running"
             }
         };
         print(&format!("{path}: {what}; see `systemctl status forest-agent`"));
@@ -56,9 +56,9 @@ enum Done {
 }
 
 fn install(settings: &Settings, common: &Common, environment: &Environment) -> anyhow::Result<Done> {
-    let executable = environment.executable.as_deref().context("cannot tell the path of this executable")?;
+    let executable = environment.executable.as_deref().context("failed to determine the path of this executable")?;
     let config = std::path::absolute(&common.config)
-        .with_context(|| format!("cannot make {} absolute", common.config.display()))?;
+        .with_context(|| format!("failed to resolve the absolute path of {}", common.config.display()))?;
     let units = unit::all(settings, executable, &config)?;
     ground::prepare(settings)?;
     let mut done = Done::Stands;

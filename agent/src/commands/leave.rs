@@ -54,11 +54,11 @@ fn ask(settings: &Settings, file: &IntentFile, force: bool) -> Result<Option<Str
 }
 
 fn already(settings: &Settings, file: &IntentFile) -> Intent {
-    let mut message = format!("{} is out of forest {} already", settings.node, settings.forest);
+    let mut message = format!("{} has already left forest {}", settings.node, settings.forest);
     let intent = file.read().unwrap_or_else(|| file.request(false));
     if store::look(&settings.engine.data_dir) != Ok(Store::Empty) {
         let dir = settings.engine.data_dir.display();
-        message.push_str(&format!("; others took it out, and nobody has moved what lies in {dir}"));
+        message.push_str(&format!("; it was removed by other nodes, so the data in {dir} was not evacuated"));
     }
     Intent { message, state: State::Left, ..intent }
 }
@@ -75,7 +75,7 @@ async fn follow(settings: &Settings, file: &IntentFile, request: &str) -> Result
     loop {
         match file.read() {
             Some(intent) if intent.request != request => {
-                let error = anyhow!("{} holds another request by now", file.path().display());
+                let error = anyhow!("the leave request in {} was replaced by another one", file.path().display());
                 return Err(Failure::new(Reason::Busy.code(), error));
             }
             Some(intent) if intent.state != State::Wanted => return Ok(intent),
@@ -100,7 +100,7 @@ async fn follow(settings: &Settings, file: &IntentFile, request: &str) -> Result
 fn shape(intent: &Intent, status: &str, emptied: bool, error: &Value) -> Value {
     json!({
         "forest_id": intent.forest_id, "node_id": intent.node_id, "status": status,
-        "moved": intent.moved, "lowered": intent.lowered, "lost": intent.lost, "emptied": emptied, "error": error,
+        "moved": intent.moved, "scaled_down": intent.lowered, "lost": intent.lost, "evacuated": emptied, "error": error,
     })
 }
 
@@ -108,9 +108,9 @@ fn refused(common: &Common, intent: &Intent) -> ExitCode {
     let code = intent.reason.clone().unwrap_or_default();
     let remedy = Reason::of_code(&code).map_or("", Reason::remedy);
     if common.json {
-        print_json(&shape(intent, "stays", false, &json!({"reason": code, "message": intent.message})));
+        print_json(&shape(intent, "refused", false, &json!({"reason": code, "message": intent.message})));
     }
-    explain(&format!("{} stays: {}; {remedy}", intent.node_id, intent.message));
+    explain(&format!("{} cannot leave: {}; {remedy}", intent.node_id, intent.message));
     ExitCode::FAILURE
 }
 
@@ -121,9 +121,9 @@ fn done(settings: &Settings, common: &Common, intent: &Intent) -> ExitCode {
     }
     let mut text = intent.message.clone();
     for (what, streams) in [
-        ("moved to nodes that stay", &intent.moved),
-        ("with fewer replicas now, for fewer nodes stay", &intent.lowered),
-        ("destroyed by --force", &intent.lost),
+        ("streams moved to the remaining nodes", &intent.moved),
+        ("streams scaled down to fit the remaining nodes", &intent.lowered),
+        ("streams lost because of --force", &intent.lost),
     ] {
         if !streams.is_empty() {
             text.push_str(&format!("\n{what}: {}", streams.join(", ")));

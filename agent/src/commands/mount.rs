@@ -26,7 +26,8 @@ pub(super) fn run(common: &Common, environment: &Environment) -> CommandResult {
     logging::init(&environment.log);
     let listener = listener().map_err(|err| {
         let error =
-            anyhow!("this is started by systemd (forest-share.socket), with a socket as its input: {err}");
+            anyhow!("standard input is not a socket ({err}); this command must be started by systemd \
+                 through forest-share.socket");
         Failure::new(Reason::Usage.code(), error).exiting(2)
     })?;
     let mut last = None;
@@ -35,7 +36,7 @@ pub(super) fn run(common: &Common, environment: &Environment) -> CommandResult {
         // Reload `agent.yaml` for every request, so that the helper never uses outdated settings.
         let mounted = share(common).and_then(|share| mount(share, &mut last));
         if let Err(err) = request::answer(&mut asker, mounted) {
-            tracing::warn!(%err, "whoever asked has gone");
+            tracing::warn!(%err, "failed to send the mount result to the agent");
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -56,10 +57,10 @@ fn is_asked(listener: &UnixListener) -> Result<bool, Failure> {
 fn share(common: &Common) -> Result<Share, Fault> {
     let settings = Settings::load(&common.config);
     let settings = settings.map_err(|err| Fault::new(err.reason(), err.to_string()))?;
-    settings.share.ok_or_else(|| Fault::new(Reason::ShareNotMounted, "agent.yaml has no share to be mounted"))
+    settings.share.ok_or_else(|| Fault::new(Reason::ShareNotMounted, "nothing to mount: agent.yaml has no `share` section"))
 }
 
-/// Mounts `share`. `last` caches the mount step and is reused while the share is unchanged, because its I/O workers may
+/// Mounts `share`. `cached_step` is reused while the share is unchanged, because the step's I/O workers may
 /// still be blocked and must not be duplicated.
 fn mount(share: Share, last: &mut Option<(Share, ShareStep)>) -> Result<String, Fault> {
     let (_, step) = match last.take().filter(|(known, _)| *known == share) {

@@ -23,7 +23,7 @@ pub(super) fn printed(result: io::Result<()>) {
     match result {
         Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
             UNWRITTEN.store(true, Ordering::Relaxed);
-            explain(&format!("cannot write to standard output: {err}"));
+            explain(&format!("failed to write to standard output: {err}"));
         }
         _ => {}
     }

@@ -68,7 +68,7 @@ pub(super) fn ports(settings: &Settings) -> Result<(), Fault> {
 }
 
 fn taken(key: &str, at: SocketAddr, holder: &Holder) -> Fault {
-    Fault::new(Reason::EnginePortTaken, format!("{at} (listen.{key}) is taken by {holder}"))
+    Fault::new(Reason::EnginePortTaken, format!("{at} (listen.{key}) is in use by {holder}"))
 }
 
 /// Returns the pids of the children that the last agent recorded.

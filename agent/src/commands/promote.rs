@@ -33,8 +33,8 @@ pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> Comm
     let node = &settings.node;
     match took {
         _ if common.json => print_json(&json!({"node_id": node, "seconds": took, "error": null})),
-        Some(took) => print(&format!("NimsForest runs on {node}, after {took:.1} s")),
-        None => print(&format!("NimsForest runs on {node} already")),
+        Some(took) => print(&format!("NimsForest is now running on {node} (took {took:.1} s)")),
+        None => print(&format!("NimsForest is already running on {node}")),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -43,8 +43,8 @@ pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> Comm
 async fn promote(settings: &Settings, limit: Duration) -> Result<Option<Duration>, Failure> {
     if settings.engine.kind != EngineKind::Nimsforest {
         let message =
-            format!("the engine of forest {} is nats-server, which runs on every node", settings.forest);
-        return Err(Fault::new(Reason::NotSupported, message).advise("there is nothing to move").into());
+            format!("nothing to promote: forest {} uses nats-server, which runs on every node", settings.forest);
+        return Err(Fault::new(Reason::NotSupported, message).advise("use `promote` only with `engine.kind: nimsforest`").into());
     }
     let begun = Instant::now();
     let report = status::ask(settings).await?;
@@ -95,15 +95,15 @@ pub(super) fn works(report: &HealthReport) -> bool {
 async fn may_wish(settings: &Settings) -> Result<Ledger, Fault> {
     let me = settings.node.as_str();
     let silent = |err: Unanswered| {
-        let message = format!("those who decide which node runs NimsForest have no majority: {err}");
+        let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
         Fault::new(Reason::JetstreamNoLeader, message)
     };
     let api = Api::connect(settings.listen.client, CONNECT).await.map_err(|err| {
-        Fault::new(Reason::NatsUnreachable, format!("the server of this node does not answer: {err}"))
+        Fault::new(Reason::NatsUnreachable, format!("failed to connect to this node's NATS server: {err}"))
     })?;
     let ledger = Ledger::of(api.clone());
     let Some(found) = ledger.read().await.map_err(silent)? else {
-        return Err(Fault::new(Reason::EngineStarting, "no node has begun to run NimsForest yet"));
+        return Err(Fault::new(Reason::EngineStarting, "no node has started NimsForest yet"));
     };
     if found.claim.holder == me {
         return Ok(ledger);
@@ -114,11 +114,11 @@ async fn may_wish(settings: &Settings) -> Result<Ledger, Fault> {
     let contents = streams::look(&api, &streams::KEPT).await.map_err(silent)?;
     let behind = |stream: &&_| is_behind(stream, me);
     if let Some(stream) = contents.streams.iter().find(behind) {
-        let message = format!("the copy of {} on {me} is not current", stream.name);
-        return Err(Fault::new(Reason::MemberNotCurrent, message).advise("wait until it has caught up"));
+        let message = format!("the replica of stream {} on {me} is not current", stream.name);
+        return Err(Fault::new(Reason::MemberNotCurrent, message).advise("retry when it has caught up"));
     }
     if !found.claim.holder.is_empty() {
-        explain(&format!("{} finishes what it has begun, and hands NimsForest over", found.claim.holder));
+        explain(&format!("waiting for {} to finish its work in progress and release the leader lease", found.claim.holder));
     }
     Ok(ledger)
 }
@@ -128,8 +128,8 @@ fn is_behind(stream: &Stream, me: &str) -> bool {
 }
 
 fn too_few() -> Fault {
-    let message = "with fewer than three nodes NimsForest stays where its streams are";
-    Fault::new(Reason::NotSupported, message).advise("add nodes first: morpheus grow FOREST --nodes 1")
+    let message = "NimsForest cannot move to another node in a forest with fewer than three nodes";
+    Fault::new(Reason::NotSupported, message).advise("add nodes with `morpheus grow FOREST --nodes 1`")
 }
 
 /// Builds the error for a promotion that timed out.
@@ -137,13 +137,13 @@ async fn late(settings: &Settings, ledger: &Ledger, limit: Duration, why: Option
     let me = settings.node.as_str();
     let holder = ledger.read().await.ok().flatten().map(|found| found.claim.holder);
     let now = match holder.as_deref() {
-        None => "which node is to run it cannot be read".to_owned(),
-        Some("") => "no node has it now, and one takes it by itself".to_owned(),
-        Some(holder) if holder == me => "it is being started here, and goes on to be".to_owned(),
-        Some(holder) => format!("it stays on {holder}"),
+        None => "the leader lease cannot be read".to_owned(),
+        Some("") => "the leader lease is free, and a node will acquire it automatically".to_owned(),
+        Some(holder) if holder == me => "this node holds the leader lease, and startup continues in the background".to_owned(),
+        Some(holder) => format!("{holder} still holds the leader lease"),
     };
     let why = why.map_or(String::new(), |why| format!("; {why}"));
     let seconds = limit.as_secs();
-    let error = anyhow!("NimsForest does not work on {me} {seconds} s after that was asked for: {now}{why}");
+    let error = anyhow!("timed out after {seconds} s waiting for NimsForest to run on {me}: {now}{why}");
     Failure::new(Reason::NotHealthy.code(), error)
 }

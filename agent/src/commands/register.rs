@@ -68,9 +68,9 @@ impl Shown {
     fn text(&self, settings: &Settings) -> String {
         let (node, path) = (&settings.node, settings.registry.display());
         let headline = match (self.action, self.dry_run) {
-            ("none", _) => format!("{path}: the entry of {node} stands as it should; nothing to do"),
+            ("none", _) => format!("{path}: the entry of {node} is up to date; nothing to do"),
             (action, true) => {
-                format!("{path}: would {action} the entry of {node} (dry run, nothing was touched)")
+                format!("{path}: would {action} the entry of {node} (dry run, nothing was changed)")
             }
             (action, false) => format!("{path}: {} {node}", done(action)),
         };
@@ -84,7 +84,7 @@ fn done(action: &str) -> &'static str {
     match action {
         "add" => "added the entry of",
         "update" => "updated the entry of",
-        _ => "replaced a stale entry by that of",
+        _ => "replaced a stale entry with the entry of",
     }
 }
 
@@ -119,7 +119,7 @@ async fn register(
     registrar: &Registrar,
     dir: Option<Arc<ShareDir>>,
 ) -> Result<Shown, Failure> {
-    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry's directory went away"))?;
+    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     // This directory holds the lock that queues this host's registry writers.
     own_dir(&settings.runtime_dir)?;
     let known = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
@@ -162,7 +162,7 @@ fn shown(settings: &Settings, bytes: &[u8], change: Change, why: String) -> Show
         let path = settings.registry.display().to_string();
         diff::unified(&path, &String::from_utf8_lossy(bytes), &after)
     });
-    let note = bytes.is_empty().then(|| "there is no registry yet; it would be made".to_owned());
+    let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
     Shown {
         action: change.action.as_str(),
         entry: change.entry,

@@ -37,17 +37,17 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
     let was_out = block_on(rejoin(settings, environment))??;
     let Settings { forest, node, .. } = &**settings;
     if common.json {
-        let status = if was_out { "joins" } else { "member" };
+        let status = if was_out { "joining" } else { "member" };
         print_json(
             &json!({"forest_id": forest.as_str(), "node_id": node.as_str(), "status": status, "error": null}),
         );
     } else if was_out {
         print(&format!(
-            "{node} joins forest {forest} again, five minutes after it was taken out at the earliest: forest-agent status \
-             --wait 6m"
+            "{node} will rejoin forest {forest}, no sooner than five minutes after its removal; to wait for \
+             it, run `forest-agent status --wait 6m`"
         ));
     } else {
-        print(&format!("{node} was not taken out of forest {forest}: nothing to do"));
+        print(&format!("{node} is still a member of forest {forest}; nothing to do"));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -59,7 +59,7 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
     let lane = Arc::new(Lane::new("registry-read"));
     let registrar = Registrar::new(Arc::clone(settings), environment.limits.clone(), Arc::clone(&lane));
     let dir = register::open(settings, lane, false).await?;
-    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry's directory went away"))?;
+    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(settings, &err))?.doc;
     let (forest, node) = (settings.forest.clone(), settings.node.clone());
     let marker = RemovalMarker::new(settings);
@@ -67,14 +67,14 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
         return Ok(false);
     }
     if is_falling(settings, &registry) {
-        let error = anyhow!("forest {forest} is being taken down: there is nothing to come back to");
+        let error = anyhow!("cannot rejoin: forest {forest} is being torn down");
         return Err(Failure::new(Reason::Removed.code(), error));
     }
     let until = Instant::now() + PATIENCE;
     engine_has_ended(settings, until).await?;
     let keeper = SecretsKeeper::new(registrar.clone());
     while others_take_it_out(settings, &keeper, &dir).await? {
-        pause(until, "the others are still taking it out: run this again once they are done").await?;
+        pause(until, "the other nodes are still removing this node; retry when they have finished").await?;
     }
     OwnStore::new(settings).forget()?;
     store::set_aside(&settings.engine.data_dir, "left")?;
@@ -87,7 +87,7 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
         if !report.checks[CheckName::EngineProcess].is(Reason::Removed) {
             return Ok(true);
         }
-        pause(until, "its agent does not take notice: forest-agent status says why").await?;
+        pause(until, "the agent still reports this node as removed; run `forest-agent status` for details").await?;
     }
 }
 
@@ -121,7 +121,7 @@ async fn engine_has_ended(settings: &Settings, until: Instant) -> Result<(), Fai
         if status::ask(settings).await?.engine.pid.is_none() && !leaves {
             return Ok(());
         }
-        pause(until, "it is still leaving: run this again once its engine has ended").await?;
+        pause(until, "this node is still leaving the forest; retry when its engine has stopped").await?;
     }
 }
 

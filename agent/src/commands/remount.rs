@@ -40,11 +40,11 @@ struct Account {
     /// `//host/share/directory`
     source: String,
     username: String,
-    #[serde(deserialize_with = "secret")]
+    #[serde(deserialize_with = "deserialize_secret")]
     password: Secret,
 }
 
-fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Secret, D::Error> {
+fn deserialize_secret<'de, D: Deserializer<'de>>(from: D) -> Result<Secret, D::Error> {
     String::deserialize(from).map(Secret::from)
 }
 
@@ -55,7 +55,8 @@ pub(super) fn run(settings: &Settings, common: &Common) -> CommandResult {
         // Reload the settings, because they may have changed while this command waited for the lock.
         let now = Settings::load(&common.config).map_err(|err| refused(err.reason(), &err.to_string()))?;
         let share = now.share.clone().ok_or_else(|| {
-            let why = "agent.yaml has no share: the registry lies in a directory of this machine";
+            let why = "nothing to remount: agent.yaml has no `share` section, so the registry is in a local \
+                 directory";
             refused(Reason::NotSupported, why)
         })?;
         let new = Remount { settings: &now, config: &common.config, share: &share }.run(&account).await?;
@@ -68,7 +69,7 @@ pub(super) fn run(settings: &Settings, common: &Common) -> CommandResult {
             "error": null,
         }));
     } else {
-        print(&format!("{} opens //{}/{} as {}", settings.node, new.host, new.path, new.username));
+        print(&format!("{} now mounts //{}/{} as user {}", settings.node, new.host, new.path, new.username));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -76,7 +77,8 @@ pub(super) fn run(settings: &Settings, common: &Common) -> CommandResult {
 fn account() -> Result<Account, Failure> {
     let wrong = |why: String| {
         let error = anyhow!(
-            "standard input tells no account ({why}): write {{\"source\": \"//host/share\", \"username\": …, \"password\": …}}"
+            "failed to read an account from standard input ({why}); expected {{\"source\": \
+             \"//host/share\", \"username\": …, \"password\": …}}"
         );
         Failure::new(Reason::Usage.code(), error).exiting(2)
     };
@@ -102,16 +104,17 @@ impl Remount<'_> {
         let next = pointed_at(&text, account, &password_file);
         let new = self.as_told(&next, account, &password_file).ok_or_else(|| {
             let why =
-                "`share` is not written plainly there: write source, username and password_file yourself";
-            self.unwritable("change", why)
+                "`share` is not in block style with one key per line; set source, username and \
+                 password_file manually";
+            self.unwritable("edit", why)
         })?;
-        explain(&format!("trying {} as {}", account.source, account.username));
+        explain(&format!("testing access to {} as user {}", account.source, account.username));
         self.try_out(&new, &account.password).await?;
         // Write the password first, so that after a crash both the old and the new `agent.yaml` name a working account.
         files::put(&password_file, format!("{}\n", account.password.expose()).as_bytes(), 0o600)?;
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
         files::put(self.config, next.as_bytes(), mode)?;
-        explain("mounting the share anew");
+        explain("remounting the share");
         go_over(&new).await?;
         upgrade::reload(self.settings).await?;
         if self.share.password_file != new.password_file {
@@ -126,7 +129,7 @@ impl Remount<'_> {
     fn password_file(&self, username: &str) -> Result<PathBuf, Failure> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_plain) {
-            let why = "the user's name is not made of letters, digits, - and _";
+            let why = "invalid username: use only letters, digits, `-`, `_` and `.`, and do not start with `.`";
             return Err(refused(Reason::Usage, why).exiting(2));
         }
         Ok(self.share.password_file.with_file_name(format!("{username}.password")))
@@ -178,7 +181,8 @@ impl Remount<'_> {
             true => Ok(()),
             false => {
                 let why = format!(
-                    "what that account opens has no registry with forest {forest}; nothing was changed"
+                    "the new account's share has no registry that contains forest {forest}; nothing was \
+                     changed"
                 );
                 Err(refused(Reason::ShareMountFailed, &why))
             }
@@ -186,7 +190,7 @@ impl Remount<'_> {
     }
 
     fn unwritable(&self, what: &str, why: &str) -> Failure {
-        refused(Reason::NotSupported, &format!("cannot {what} {}: {why}", self.config.display()))
+        refused(Reason::NotSupported, &format!("failed to {what} {}: {why}", self.config.display()))
     }
 }
 
@@ -200,7 +204,7 @@ async fn go_over(new: &Share) -> Result<(), Failure> {
             return Ok(());
         }
     }
-    let why = format!("something else is mounted at {} again and again", new.mountpoint.display());
+    let why = format!("failed to remount {}: another process keeps mounting a different share there", new.mountpoint.display());
     Err(refused(Reason::ShareMountFailed, &why))
 }
 
@@ -258,7 +262,7 @@ mod tests {
         let share = new.share.clone().unwrap();
         assert_eq!((share.host.as_str(), share.username.as_str()), ("u1-sub2.box", "u1-sub2"));
         assert_eq!(share.password_file, Path::new("/etc/morpheus/u1-sub2.password"));
-        assert_eq!(Settings { share: old.share.clone(), ..new }, old, "all else stands as it did");
+        assert_eq!(Settings { share: old.share.clone(), ..new }, old, "all other settings should be unchanged");
         assert!(!next.contains("s3cret") && next.contains("# share: no"));
         let usual = text.replace("  password_file: /etc/morpheus/storagebox.password\n", "");
         let next = pointed_at(&usual, &account, Path::new("/etc/morpheus/u1-sub2.password"));

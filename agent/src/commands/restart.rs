@@ -44,8 +44,8 @@ pub(super) fn as_json(report: &HealthReport) -> Value {
 
 /// Returns the human-readable output for a running engine.
 pub(super) fn in_words(report: &HealthReport) -> String {
-    let version = report.engine.version.as_deref().unwrap_or("of unknown version");
-    format!("{} {version} runs on {}", report.engine.kind, report.node_id)
+    let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
+    format!("{} {version} is running on {}", report.engine.kind, report.node_id)
 }
 
 pub(super) async fn restart(
@@ -65,7 +65,7 @@ pub(super) async fn restart(
         let none = || {
             Failure::new(
                 Reason::EngineStarting.code(),
-                anyhow!("the engine does not run, so that nothing can be restarted"),
+                anyhow!("cannot restart the engine: it is not running"),
             )
         };
         let pid = before.engine.pid.ok_or_else(none)?;
@@ -81,12 +81,12 @@ pub(super) async fn restart(
             return until_well(settings, &now, until, || true).await;
         }
         file.write(&Restart { engine: pid, witness: None })?;
-        explain("the engine lets its clients go and is started again");
+        explain("draining clients and restarting the engine");
     }
     until_well(settings, &before, until, || file.read().is_none()).await
 }
 
-/// Waits until `begun` confirms that the restart has happened and the engine is healthy. `before` is the health report
+/// Waits until `has_restarted` returns `true` and the engine is healthy. `previous` is the health report
 /// from before the wait.
 pub(super) async fn until_well(
     settings: &Settings,
@@ -117,9 +117,9 @@ pub(super) async fn until_well(
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let why = why.map_or_else(|| "it is being restarted still".to_owned(), |(_, said)| said);
+    let why = why.map_or_else(|| "the restart is still in progress".to_owned(), |(_, said)| said);
     let error =
-        anyhow!("the engine is not well {} s after that was asked for: {why}", asked.elapsed().as_secs());
+        anyhow!("engine still unhealthy {} s after the restart request: {why}", asked.elapsed().as_secs());
     Err(Failure::new(Reason::NotHealthy.code(), error))
 }
 
@@ -157,7 +157,7 @@ async fn lead(settings: &Settings) {
     let secrets = steps::kept_secrets(&settings.state_dir);
     match handover::take_over_from_older(settings, secrets.as_ref()).await {
         Ok(Lead::New) => {}
-        Ok(Lead::TakenFrom(older)) => explain(&format!("{older}, which is older, leads the group no more")),
-        Err(err) => explain(&format!("an older server may lead the group still: {err}")),
+        Ok(Lead::TakenFrom(older)) => explain(&format!("moved meta leadership off {older}, which runs an older server version")),
+        Err(err) => explain(&format!("failed to ensure that the meta leader runs the newest server version: {err}")),
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
             Ending::Reload if signals.stop_was_asked() => {}
             // The exec returns only on failure. This agent then continues with the same children.
-            Ending::Reload => tracing::error!("{}; this agent goes on", replace(&lock, environment)),
+            Ending::Reload => tracing::error!(err = replace(&lock, environment), "failed to re-exec the agent; the current agent keeps running"),
         }
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
 fn lock(path: &Path) -> Result<InstanceLock, Failure> {
     let taken = match InstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
-            tracing::info!(version = env!("CARGO_PKG_VERSION"), "took over from the agent before");
+            tracing::info!(version = env!("CARGO_PKG_VERSION"), "inherited the instance lock from the previous agent");
             return Ok(lock);
         }
         Ok(None) => InstanceLock::acquire(path),
@@ -101,7 +101,7 @@ fn lock(path: &Path) -> Result<InstanceLock, Failure> {
             let denied = source.kind() == std::io::ErrorKind::PermissionDenied;
             return if denied { fault.advise(SUDO).into() } else { fault.into() };
         }
-        let error = anyhow::anyhow!("another agent runs with this state_dir: {}", chain(&err));
+        let error = anyhow::anyhow!("another agent is already running with this state_dir: {}", chain(&err));
         Failure::new("already_running", error)
     })
 }
@@ -110,7 +110,7 @@ fn lock(path: &Path) -> Result<InstanceLock, Failure> {
 /// that fails.
 fn replace(lock: &InstanceLock, environment: &Environment) -> String {
     let Some(executable) = &environment.executable else {
-        return "the path of this executable is not known".to_owned();
+        return "failed to determine the path of this executable".to_owned();
     };
     let stdin = match lock.hand_over() {
         Ok(stdin) => stdin,
@@ -150,8 +150,8 @@ async fn serve(
     let children = Supervisors {
         engine: supervise("engine", engines),
         witness: supervise("witness", writer::witness_gate(&settings, &versions)),
-        companion: supervise("companion", versions.supported_gate()),
-        front: supervise("front", versions.supported_gate()),
+        companion: supervise("admin-server", versions.supported_gate()),
+        front: supervise("ingress", versions.supported_gate()),
     };
     let kept = Kept::new(&settings);
     let (ruler, rulings) = watch::channel(Told::default());
@@ -201,7 +201,7 @@ async fn serve(
         forwarder.stopped().await;
     }
     if !updates.idle(UPDATE_BOUND).await {
-        tracing::warn!("an update of the registry is left unfinished; the next updater takes its lease away");
+        tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
     listener.close().await;
     Ok(ending)
@@ -244,7 +244,7 @@ fn seen_before(settings: &Settings, kept: &Kept) -> Seen {
 fn first_snapshot(settings: &Settings) -> Snapshot {
     let now = Instant::now();
     let mut events = history::kept(&settings.state_dir);
-    events.push("agent", "at", None, &format!("forest-agent {} begins", env!("CARGO_PKG_VERSION")));
+    events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
     Snapshot {
         forest: settings.forest.clone(),
         node: settings.node.clone(),
@@ -280,19 +280,19 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
         let (config, executable) = (config.clone(), executable.clone());
         async move {
             let settings = Settings::load(&config).map_err(|err| err.to_string())?;
-            let executable = executable.ok_or("the path of this executable is not known")?;
+            let executable = executable.ok_or("failed to determine the path of this executable")?;
             let path = executable.display();
             match tokio::time::timeout(VERSION_DEADLINE, version(&executable)).await {
                 Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => {
                     format::check_with(&executable, &settings.state_dir).await.map_err(|fault| fault.message)
                 }
                 Ok(Ok(output)) if output.status.success() => {
-                    Err(format!("{path} --version does not answer as forest-agent does"))
+                    Err(format!("{path} is not a forest-agent binary: unexpected --version output"))
                 }
-                Ok(Ok(output)) => Err(format!("{path} --version ended with {}", output.status)),
-                Ok(Err(err)) => Err(format!("{path} cannot be executed: {err}")),
+                Ok(Ok(output)) => Err(format!("`{path} --version` failed ({})", output.status)),
+                Ok(Err(err)) => Err(format!("failed to execute {path}: {err}")),
                 Err(_) => {
-                    Err(format!("{path} --version did not answer within {} s", VERSION_DEADLINE.as_secs()))
+                    Err(format!("`{path} --version` timed out after {} s", VERSION_DEADLINE.as_secs()))
                 }
             }
         }

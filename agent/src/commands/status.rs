@@ -97,7 +97,7 @@ pub(super) async fn ask(settings: &Settings) -> Result<HealthReport, Failure> {
 pub(super) async fn look(settings: &Settings) -> Result<HealthReport, Failure> {
     let address = client::local(settings.listen.health);
     let silent = |err: NoAnswer| {
-        let hint = "is it running? (systemctl status forest-agent, or forest-agent run)";
+        let hint = "check `systemctl status forest-agent`, or start the agent with `forest-agent run`";
         Failure::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
     };
     let identity = client::identity(address).await.map_err(silent)?;
@@ -110,8 +110,8 @@ pub(super) async fn look(settings: &Settings) -> Result<HealthReport, Failure> {
 fn another(address: SocketAddr, found: &Identity) -> Failure {
     let Identity { forest_id, node_id, instance, .. } = found;
     let error = anyhow!(
-        "the agent that answers at {address} is another one: {node_id} of forest {forest_id} (instance {instance}); \
-         name its agent.yaml with --config, or set another port in `listen.health`"
+        "a different agent is listening at {address}: {node_id} of forest {forest_id} (instance \
+         {instance}); pass its agent.yaml with --config, or set another port in `listen.health`"
     );
     Failure::new("other_agent", error)
 }
@@ -134,12 +134,12 @@ fn render(report: &HealthReport, colour: bool) -> String {
     if let Some(certificate) = &report.certificate {
         let CertificateReport { fingerprint, authority, until } = certificate;
         text.push_str(&format!(
-            "\n\ncertificate {fingerprint} by the authority {authority}, good until {until}"
+            "\n\ncertificate {fingerprint}, issued by CA {authority}, valid until {until}"
         ));
     }
     if let Some(outside) = &report.outside {
         text.push_str(&format!(
-            "\n\nclients from outside get in at port {}, each by its own key",
+            "\n\nexternal clients connect on port {}, each with its own key",
             outside.port
         ));
     }
@@ -147,7 +147,7 @@ fn render(report: &HealthReport, colour: bool) -> String {
         text.push_str(&format!("\n\nnote: [{}] {}", note.reason, note.output));
     }
     if report.status != Status::Pass && !report.engine.log_tail.is_empty() {
-        text.push_str("\n\nthe engine's last lines:\n");
+        text.push_str("\n\nlast lines of the engine's log:\n");
         text.push_str(
             &report.engine.log_tail.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
         );
@@ -162,7 +162,7 @@ fn headline(report: &HealthReport) -> String {
         report.forest_id,
         word(report.status),
         if report.step == "ready" { "ready".to_owned() } else { format!("at step {}", report.step) },
-        report.address.as_deref().unwrap_or("not known yet"),
+        report.address.as_deref().unwrap_or("unknown"),
         report.release_id,
         duration(report.uptime_seconds),
     )
@@ -178,18 +178,18 @@ fn engine_line(report: &HealthReport) -> String {
         times => format!("restarted {times} times"),
     };
     let role = match report.role {
-        Role::Active => ", NimsForest's active node",
-        Role::Standby => ", standing by for NimsForest",
+        Role::Active => ", active NimsForest node",
+        Role::Standby => ", NimsForest standby",
         Role::None => "",
     };
     let mut line = format!("engine: {}{version}, {pid}, {restarts}{role}", engine.kind);
     if let Some(exit) = &engine.last_exit {
         let how = match (exit.code, exit.signal) {
             (Some(code), _) => format!("with code {code}"),
-            (None, Some(signal)) => format!("by signal {signal}"),
-            (None, None) => "in a way that could not be seen".to_owned(),
+            (None, Some(signal)) => format!("on signal {signal}"),
+            (None, None) => "with unknown status".to_owned(),
         };
-        line.push_str(&format!("; it ended last at {} {how}", exit.time));
+        line.push_str(&format!("; last exited at {} {how}", exit.time));
     }
     line
 }
@@ -250,8 +250,8 @@ mod tests {
             |seconds, passing| patience.is_over(passing, minute, begun + Duration::from_secs(seconds));
         assert!(!is_over(50, 3));
         assert!(!is_over(100, 5));
-        assert!(!is_over(150, 4), "a step back is no step forward");
+        assert!(!is_over(150, 4), "fewer passing checks should not count as progress");
         assert!(is_over(160, 5));
-        assert!(Patience { since: begun, best: 0 }.is_over(0, Duration::ZERO, begun), "nobody wants to wait");
+        assert!(Patience { since: begun, best: 0 }.is_over(0, Duration::ZERO, begun), "a zero wait should expire immediately");
     }
 }

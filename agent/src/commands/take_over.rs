@@ -1,4 +1,4 @@
-//! `forest-agent take-over`: imports the streams of a standalone store into the forest. If it is killed, running it
+//! `forest-agent import-store`: imports the streams of a standalone store into the forest. If it is killed, running it
 //! again resumes the import.
 
 use std::cell::Cell;
@@ -42,7 +42,7 @@ const SETTLES: Duration = Duration::from_secs(30);
 
 pub(super) fn run(settings: &Settings, common: &Common, leave_behind: &[String]) -> CommandResult {
     if settings.engine.kind == EngineKind::Nimsforest {
-        let message = "the engine is NimsForest, into whose server nothing is taken over yet";
+        let message = "importing a store is not supported with the NimsForest engine";
         return Err(Fault::new(Reason::NotSupported, message).into());
     }
     own_dir(&settings.runtime_dir)?;
@@ -66,9 +66,9 @@ pub(super) fn run(settings: &Settings, common: &Common, leave_behind: &[String])
 
 /// Takes the lock that allows only one import at a time.
 fn lock(settings: &Settings) -> Result<InstanceLock, Failure> {
-    InstanceLock::acquire(&settings.state_dir.join("take-over.lock")).map_err(|err| match err {
+    InstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
         InstanceError::Held { .. } => {
-            Failure::new(Reason::Busy.code(), anyhow!("another forest-agent take-over is at work: {err}"))
+            Failure::new(Reason::Busy.code(), anyhow!("another `forest-agent import-store` is already running: {err}"))
         }
         InstanceError::Io { .. } => Fault::new(Reason::StateDir, chain(&err)).into(),
     })
@@ -82,8 +82,8 @@ async fn interrupted() -> Failure {
         std::io::Result::Ok(())
     };
     let why = match wait.await {
-        Ok(()) => anyhow!("interrupted; run it again, and it goes on where it was"),
-        Err(err) => anyhow!("cannot wait for signals: {err}"),
+        Ok(()) => anyhow!("import interrupted; run `forest-agent import-store` again to resume"),
+        Err(err) => anyhow!("failed to install signal handlers: {err}"),
     };
     Failure::new(Reason::Interrupted.code(), why)
 }
@@ -131,7 +131,7 @@ impl TakeOver<'_> {
                 }
                 (Next::Moved, Some(journal), _) => {
                     explain(&format!(
-                        "the old store is kept at {}; the node begins anew in the forest",
+                        "moved the old store to {}; the node now joins the forest with an empty store",
                         journal.aside.display()
                     ));
                     journal.stage = Stage::Restoring;
@@ -199,20 +199,20 @@ impl TakeOver<'_> {
             Next::Conflict(streams) => {
                 let text: Vec<_> = streams
                     .iter()
-                    .map(|(name, last)| format!("{name} (its last message has the number {last})"))
+                    .map(|(name, last)| format!("{name} (last sequence {last})"))
                     .collect();
-                let message = format!("the forest has other streams of the same names: {}", text.join(", "));
+                let message = format!("the forest already has different streams with the same names: {}", text.join(", "));
                 Fault::new(Reason::TakeOverConflict, message)
             }
             Next::Another => Fault::new(
                 Reason::TakeOverFailed,
-                format!("a standalone server has begun another store at {store} since"),
+                format!("a standalone server created a new store at {store} during the import"),
             )
-            .advise("stop that server, move its store aside, then run forest-agent take-over again"),
+            .advise("stop that server, move its store aside, then run `forest-agent import-store` again"),
             _ => {
-                let message = format!("the store is gone from {store} since its streams were being read");
+                let message = format!("the store at {store} disappeared during the import");
                 let advice = format!(
-                    "put it back; or, if it is not to be taken over any more, delete {}",
+                    "move the store back, or delete {} to abandon the import",
                     self.file.path().display()
                 );
                 Fault::new(Reason::TakeOverFailed, message).advise(advice)
@@ -232,7 +232,7 @@ impl TakeOver<'_> {
         let dir = &self.settings.engine.data_dir;
         let synced = fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
         synced.map_err(|err| {
-            Fault::new(Reason::DataDir, format!("cannot sync the file system of {}: {err}", dir.display()))
+            Fault::new(Reason::DataDir, format!("failed to sync the file system of {}: {err}", dir.display()))
                 .into()
         })
     }
@@ -243,7 +243,7 @@ impl TakeOver<'_> {
         if let Err(err) = fs::remove_dir_all(&dir)
             && err.kind() != std::io::ErrorKind::NotFound
         {
-            explain(&format!("cannot delete the snapshots in {}: {err}", dir.display()));
+            explain(&format!("failed to delete the snapshots in {}: {err}", dir.display()));
         }
     }
 
@@ -257,12 +257,12 @@ impl TakeOver<'_> {
                 Err(why) => why,
             };
             if why != said {
-                explain(&format!("waiting for the node to be part of its forest: {why}"));
+                explain(&format!("waiting for this node to join the forest: {why}"));
                 said = why;
             }
             if Instant::now() >= until {
                 let message =
-                    format!("the node is not part of its forest after {} s: {said}", CLUSTER.as_secs());
+                    format!("timed out after {} s waiting for this node to join the forest: {said}", CLUSTER.as_secs());
                 return Err(Fault::new(Reason::TakeOverFailed, message).into());
             }
             sleep(PAUSE).await;
@@ -280,7 +280,7 @@ impl TakeOver<'_> {
         let api = Api::connect(self.settings.listen.client, ASK).await.map_err(|err| err.to_string())?;
         let server = api.client().server_info().server_name;
         if server != self.settings.node.as_str() {
-            return Err(format!("another server, {server}, answers at {}", self.settings.listen.client));
+            return Err(format!("a different server ({server}) is listening at {}", self.settings.listen.client));
         }
         let found = streams::found(&api, names).await.map_err(|err| err.to_string())?;
         Ok((api, found))
@@ -295,7 +295,7 @@ impl TakeOver<'_> {
     ) -> Result<Option<(String, Found)>, Failure> {
         self.progress(journal, name, Progress::Begun)?;
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
-        explain(&format!("restoring {name}: {} messages", stream.extent.messages));
+        explain(&format!("restoring stream {name}: {} messages", stream.extent.messages));
         let restored = streams::restore(api, stream, &self.snapshots()).await?;
         compare(stream, &restored).map_err(Failure::from)?;
         self.verify(api, journal, name).await?;
@@ -318,7 +318,7 @@ impl TakeOver<'_> {
         found: &mut BTreeMap<String, Found>,
         name: &str,
     ) -> Result<(), Failure> {
-        explain(&format!("the restore of {name} was cut short"));
+        explain(&format!("the previous restore of stream {name} was interrupted"));
         let until = Instant::now() + SETTLES;
         let names = BTreeSet::from([name.to_owned()]);
         while Instant::now() < until {
@@ -366,7 +366,8 @@ fn compare(stream: &Carried, restored: &Extent) -> Result<(), Fault> {
         return Ok(());
     }
     let message = format!(
-        "stream {} was restored with {} messages up to number {}, and had {} up to {}",
+        "restored stream {} has {} messages and last sequence {}, but the original had {} messages and last \
+         sequence {}",
         stream.name, restored.messages, restored.last_seq, noted.messages, noted.last_seq
     );
     Err(Fault::new(Reason::TakeOverFailed, message))

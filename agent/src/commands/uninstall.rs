@@ -44,27 +44,28 @@ const STATE: &[&str] = &[
     "restart",
     "secrets",
     "store",
-    "take-over",
+    "store-import",
     "witness",
 ];
 const RUNTIME: &[&str] = &[
+    "admin-server",
     "children",
-    "claim",
-    "companion",
-    "engine-behind",
-    "engine-started",
-    "front",
+    "client-gate",
+    "ingress",
+    "launch-digest",
+    "lease",
     "nats-server",
+    "pending-routes",
     "registry",
     "registry-queue-",
     "routes",
     "routes-ca",
-    "take-over",
+    "store-import",
     "witness",
     "witness-credentials",
 ];
 /// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
-const DATA: &[&str] = &["forest-store", "jetstream", "ocsp", "take-over"];
+const DATA: &[&str] = &["forest-store", "jetstream", "ocsp", "store-import"];
 /// Directories that belong to the forest and are removed once they are empty.
 const OWN: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 
@@ -86,7 +87,7 @@ pub(super) fn run(
 ) -> CommandResult {
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
         if fs::read_dir(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
-            let message = format!("{} cannot be read; nothing was removed", dir.display());
+            let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
             return Err(Fault::new(Reason::StateDir, message).advise(SUDO).into());
         }
     }
@@ -95,7 +96,7 @@ pub(super) fn run(
     block_on(end(settings, environment))??;
     let tools = Arc::new(System::new(environment.path()));
     let firewall = block_on(take_out_firewall(settings, tools))?;
-    told.note("the firewall's rules", firewall);
+    told.note("the firewall rules", firewall);
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();
         told.note(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
@@ -142,12 +143,12 @@ async fn end(settings: &Settings, environment: &Environment) -> Result<(), Failu
         return Ok(());
     }
     let _lock = InstanceLock::acquire(&lock).map_err(|err| {
-        let message = "an agent runs here that systemd does not know; end it, and run this again";
-        Failure::new("already_running", anyhow!("{message}: {}", chain(&err)))
+        let message = "an agent is running outside systemd";
+        Failure::new("already_running", anyhow!("{message}: {}; stop it and run this command again", chain(&err)))
     })?;
     let env = environment.for_children.clone();
     let children = Children::open(&settings.state_dir, &settings.runtime_dir, env)?;
-    for name in ["engine", "witness", "companion", "front"] {
+    for name in ["engine", "witness", "admin-server", "ingress"] {
         children.supervise(name, Limits::default()).shutdown().await?;
     }
     Ok(())
@@ -184,7 +185,7 @@ impl Told {
         match done {
             Ok(()) => self.removed.push(path.display().to_string()),
             Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return,
-            Err(err) => return self.failed.push(format!("cannot delete {}: {err}", path.display())),
+            Err(err) => return self.failed.push(format!("failed to delete {}: {err}", path.display())),
         }
         // Also remove the forest's own parent directories if they are empty.
         let own = |dir: &&Path| OWN.iter().any(|own| dir.starts_with(own));
@@ -211,18 +212,19 @@ impl Told {
     fn conclude(self, common: &Common, data: bool) -> CommandResult {
         let Self { removed, left, failed, .. } = self;
         if !failed.is_empty() {
-            let error = anyhow!("{}; all else is done: run this again", failed.join("; "));
+            let error = anyhow!("{}; everything else was removed, so fix the cause and run this command again", failed.join("; "));
             return Err(Failure::new("uninstall_failed", error));
         }
         if common.json {
-            print_json(&json!({"removed": removed, "left": left}));
+            print_json(&json!({"removed": removed, "kept": left}));
             return Ok(ExitCode::SUCCESS);
         }
         removed.iter().for_each(|one| print(&format!("removed {one}")));
-        left.iter().for_each(|one| print(&format!("left    {one}")));
+        left.iter().for_each(|one| print(&format!("kept    {one}")));
         if !data {
             print(
-                "the node's data was kept: `forest-agent install` goes on with it, `forest-agent uninstall --data` deletes it",
+                "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
+                 --data` deletes it",
             );
         }
         Ok(ExitCode::SUCCESS)

@@ -59,9 +59,9 @@ pub(super) fn run(
     } else if newer.dry_run {
         print(&format!("{} accepts the upgrade; nothing was changed", report.node_id));
     } else {
-        let version = version.as_deref().unwrap_or("of unknown version");
+        let version = version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
-            "{} runs forest-agent {} and {} {version}",
+            "{} is running forest-agent {} and {} {version}",
             report.node_id, report.release_id, report.engine.kind
         ));
     }
@@ -77,7 +77,7 @@ pub(super) async fn lock(settings: &Settings, limit: Duration) -> Result<Instanc
             Ok(lock) => return Ok(lock),
             Err(InstanceError::Held { .. }) if Instant::now() < until => sleep(PAUSE).await,
             Err(err @ InstanceError::Held { .. }) => {
-                let error = anyhow!("another forest-agent upgrade or remount is at work: {err}");
+                let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
                 return Err(Failure::new(Reason::Busy.code(), error));
             }
             Err(err @ InstanceError::Io { .. }) => {
@@ -98,7 +98,8 @@ impl Upgrade<'_> {
         let (agent, engine) = (newer.agent(), newer.engine());
         if agent.is_none() && engine.is_none() {
             let error = anyhow!(
-                "say what is newer: --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"
+                "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
+                 or both"
             );
             return Err(Failure::new(Reason::Usage.code(), error).exiting(2));
         }
@@ -181,8 +182,8 @@ impl Upgrade<'_> {
 
     /// Returns the canonical path of this executable.
     fn target(&self) -> Result<PathBuf, Failure> {
-        let target = self.executable.ok_or_else(|| refused("the path of this executable is not known"))?;
-        target.canonicalize().map_err(|err| unwritable("find", target, &err))
+        let target = self.executable.ok_or_else(|| refused("failed to determine the path of this executable"))?;
+        target.canonicalize().map_err(|err| unwritable("resolve", target, &err))
     }
 
     /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
@@ -226,8 +227,8 @@ impl Upgrade<'_> {
         let runs = PathBuf::from(runs.to_string_lossy().trim_end_matches(" (deleted)"));
         if runs != target {
             let message =
-                format!("the agent that runs is {}, and this is {}", runs.display(), target.display());
-            let advice = format!("{} upgrade …", runs.display());
+                format!("the daemon runs from {}, but this command runs from {}", runs.display(), target.display());
+            let advice = format!("run `{} upgrade …` instead", runs.display());
             return Err(Fault::new(Reason::AgentStart, message).advise(advice).into());
         }
         explain(&format!("fetching {}", printable(&download.url)));
@@ -254,11 +255,11 @@ impl Upgrade<'_> {
         let path = self.config;
         let by_hand = || {
             let message = format!(
-                "engine.download of {} cannot be changed by itself, for it is not there, or not written plainly",
+                "failed to update engine.download in {}: it is missing, or cannot be edited automatically",
                 path.display()
             );
-            let advice = "write it there; or, without engine.download, put the program at engine.binary; then: \
-                          forest-agent restart";
+            let advice = "set engine.download manually, or omit it and install the new binary at \
+                 engine.binary; then run `forest-agent restart`";
             Failure::from(Fault::new(Reason::NotSupported, message).advise(advice))
         };
         let known = self.settings.engine.download.as_ref().ok_or_else(by_hand)?;
@@ -281,18 +282,18 @@ impl Upgrade<'_> {
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
     /// does not come up.
     async fn come_anew(&self, replaced: Option<&Replaced>) -> Result<(), Failure> {
-        explain("the agent goes on as the newer one");
+        explain("reloading the agent to apply the upgrade");
         if come_again(self.settings).await? {
             return Ok(());
         }
         let kept = match replaced {
             Some(Replaced { target, old }) => match fs::rename(old, target) {
-                Ok(()) => "; its older file is back in place".to_owned(),
-                Err(err) => format!("; its older file is {}: {err}", old.display()),
+                Ok(()) => "; the previous binary was restored".to_owned(),
+                Err(err) => format!("; failed to restore the previous binary from {}: {err}", old.display()),
             },
             None => String::new(),
         };
-        Err(refused(&format!("it does not go on as the newer one{kept}; its log says why")))
+        Err(refused(&format!("the upgraded agent did not start{kept}; see the agent's log for the cause")))
     }
 
     /// Waits until the daemon has installed the new engine binary, then restarts the engine unless it already runs that
@@ -306,7 +307,7 @@ impl Upgrade<'_> {
                 let report = status::ask(self.settings).await?;
                 let said = &report.checks[CheckName::EngineProcess].output;
                 let message =
-                    format!("{} is not put in place within {} s: {said}", binary.display(), limit.as_secs());
+                    format!("the agent did not install {} within {} s: {said}", binary.display(), limit.as_secs());
                 return Err(Fault::new(Reason::DownloadFailed, message).into());
             }
             sleep(PAUSE).await;
@@ -330,7 +331,7 @@ fn daemon(settings: &Settings) -> Result<Pid, Failure> {
         Err(err @ InstanceError::Io { .. }) => return Err(refused(&chain(&err))),
         Ok(_) => None,
     };
-    pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent runs here").into())
+    pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent is running on this node").into())
 }
 
 /// Makes the daemon re-exec itself and reload its settings.
@@ -341,7 +342,7 @@ pub(super) async fn reload(settings: &Settings) -> Result<(), Failure> {
     match come_again(settings).await? {
         true => Ok(()),
         false => {
-            Err(refused(&format!("it does not come again within {} s; its log says why", AGENT.as_secs())))
+            Err(refused(&format!("the agent did not restart within {} s; see its log for the cause", AGENT.as_secs())))
         }
     }
 }
@@ -351,7 +352,7 @@ async fn come_again(settings: &Settings) -> Result<bool, Failure> {
     // Event timestamps have a resolution of one second.
     let (asked, since) = (Instant::now(), Timestamp::now() - SignedDuration::from_secs(1));
     kill_process(daemon(settings)?, Signal::HUP)
-        .map_err(|err| refused(&format!("cannot signal it: {err}")))?;
+        .map_err(|err| refused(&format!("failed to send SIGHUP to the agent: {err}")))?;
     while asked.elapsed() < AGENT {
         sleep(PAUSE).await;
         let report = status::look(settings).await;
@@ -399,14 +400,14 @@ async fn fetch(download: &Download, target: &Path) -> Result<(), Failure> {
     let bounds = Bounds::default();
     let (wanted, target, total) = (download.clone(), target.to_owned(), bounds.total);
     let named = source.display().to_string();
-    let failed = move |why: String| Fault::new(Reason::DownloadFailed, format!("cannot copy {named}: {why}"));
+    let failed = move |why: String| Fault::new(Reason::DownloadFailed, format!("failed to copy {named}: {why}"));
     let opened = failed.clone();
     let copied = spawn_blocking(move || {
         let mut file = open_named(&source).map_err(|err| opened(err.to_string()))?;
         copy(&mut file, &wanted, &target, bounds)
     });
     // Give up on a hung share. The blocked thread exits with this process.
-    let copied = timeout(total, copied).await.map_err(|_| failed("it takes too long".to_owned()))?;
+    let copied = timeout(total, copied).await.map_err(|_| failed("timed out".to_owned()))?;
     Ok(copied.map_err(|err| failed(err.to_string()))??)
 }
 
@@ -418,21 +419,22 @@ async fn try_out(path: &Path) -> Result<(), Failure> {
             return Ok(());
         }
         Ok(Ok(output)) => {
-            format!("it says {}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing"))
+            format!("--version printed {}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing"))
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("no answer within {} s", ANSWER.as_secs()),
+        Err(_) => format!("--version timed out after {} s", ANSWER.as_secs()),
     };
     let _ = fs::remove_file(path);
-    Err(refused(&format!("what was fetched is no forest-agent that runs here ({why}); nothing was replaced")))
+    Err(refused(&format!("the downloaded file is not a forest-agent binary that runs on this machine \
+         ({why}); nothing was replaced")))
 }
 
 fn refused(why: &str) -> Failure {
-    Fault::new(Reason::AgentStart, format!("the agent here: {why}")).into()
+    Fault::new(Reason::AgentStart, format!("failed to update the local agent: {why}")).into()
 }
 
 fn unwritable(what: &str, path: &Path, err: &std::io::Error) -> Failure {
-    let fault = Fault::new(Reason::StateDir, format!("cannot {what} {}: {err}", path.display()));
+    let fault = Fault::new(Reason::StateDir, format!("failed to {what} {}: {err}", path.display()));
     let denied = err.kind() == std::io::ErrorKind::PermissionDenied;
     if denied { fault.advise(SUDO).into() } else { fault.into() }
 }

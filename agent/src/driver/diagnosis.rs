@@ -23,9 +23,9 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
         return Some(Fault::new(*reason, message.clone()));
     }
     if status.ignores_term && status.last_exit.as_ref().is_some_and(|exit| exit.signal == Some(9)) {
-        let message = "the engine did not end when asked to, and was killed";
+        let message = "the engine ignored SIGTERM and was killed";
         return Some(
-            Fault::new(Reason::EngineIgnoresTerm, message).advise("wait: it is started again").open(),
+            Fault::new(Reason::EngineIgnoresTerm, message).advise("wait for the agent to restart it").open(),
         );
     }
     let holder = taken_port(&status.log_tail).and_then(|taken| ports::holder(taken.ip, taken.port));
@@ -40,9 +40,9 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
     let exit = status.last_exit.as_ref();
     let fault = explain(&Evidence { kind, exit, tail: &status.log_tail, spawn, holder: holder.as_ref() });
     if status.crash_loop && fault.reason == Reason::EngineExited {
-        let message = format!("it ends again and again, and is tried on slowly; {}", fault.message);
+        let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);
         let public = fault.public.unwrap_or(fault.message);
-        let public = format!("it ends again and again, and is tried on slowly; {public}");
+        let public = format!("the engine is crash-looping and restarts with backoff; {public}");
         return Some(Fault::new(Reason::EngineCrashLoop, message).withhold(public));
     }
     Some(fault)

@@ -74,16 +74,16 @@ fn engine_process(sources: &Sources<'_>) -> Finding {
     match status.pid() {
         Some(pid) => {
             let how =
-                if status.adopted { "went on when the agent began" } else { "was started by this agent" };
+                if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
             let kind = sources.settings.engine.kind;
             let text = if kind == EngineKind::Nimsforest && sources.seen.runs_server(sources.settings) {
                 let alone = application::is_one_of_two(sources);
-                let heir = if alone { ", and of two nodes none takes over by itself" } else { "" };
+                let heir = if alone { "; a two-node forest has no automatic failover" } else { "" };
                 format!(
-                    "a nats-server runs as pid {pid} and stands by, for another node runs NimsForest{heir}; it {how}"
+                    "standby nats-server is running (pid {pid}, {how}); another node runs NimsForest{heir}"
                 )
             } else {
-                format!("{} runs as pid {pid}; it {how}", kind.as_str())
+                format!("{} is running (pid {pid}, {how})", kind.as_str())
             };
             Finding::pass(Observed::Count(pid.into()), text, sources.now)
         }
@@ -91,7 +91,7 @@ fn engine_process(sources: &Sources<'_>) -> Finding {
             Finding::starting()
         }
         None => {
-            let fault = Fault::new(Reason::EngineStarting, "the engine does not run yet");
+            let fault = Fault::new(Reason::EngineStarting, "the engine has not started yet");
             Finding::of(Status::Fail, &fault, Observed::Nothing, sources.now).under_way()
         }
     }
@@ -101,12 +101,12 @@ fn engine_process(sources: &Sources<'_>) -> Finding {
 fn ill_process(sources: &Sources<'_>) -> Option<Fault> {
     let status = sources.engine;
     if status.ignores_term && matches!(status.phase, ChildPhase::Stopping { .. }) {
-        let message = "the engine was asked to end and goes on";
+        let message = "the engine is still running after SIGTERM";
         return Some(Fault::new(Reason::EngineIgnoresTerm, message));
     }
     if status.pid().is_some() {
         if status.log_flood {
-            let message = "the engine writes more into its log than anybody can read; the oldest is dropped";
+            let message = "the engine is flooding its log; the oldest output is dropped";
             return Some(Fault::new(Reason::EngineLogFlood, message));
         }
         // The engine keeps running, but the steps that it depends on may have failed since it started.
@@ -124,7 +124,7 @@ fn ill_process(sources: &Sources<'_>) -> Option<Fault> {
             Some(reason) => {
                 Fault::new(Reason::EngineStopped, format!("the engine is being stopped: {reason}"))
             }
-            None => Fault::new(Reason::EngineStarting, "the engine makes way for the next"),
+            None => Fault::new(Reason::EngineStarting, "the engine is being restarted"),
         });
     }
     let of_step = |step| fault_of(sources, step);
@@ -171,7 +171,7 @@ fn nats_server(sources: &Sources<'_>) -> Finding {
     let found = application::elsewhere(sources, &found).unwrap_or(found);
     match sources.observation.and_then(|observation| observation.shut.as_ref()) {
         Some(why) if found.status == Status::Pass => {
-            let message = format!("clients do not get in at {why}");
+            let message = format!("cannot listen for clients on {why}");
             let fault = Fault::new(Reason::EnginePortTaken, message);
             Finding::of(Status::Warn, &fault, found.observed, found.at.unwrap_or(sources.now))
         }
@@ -189,7 +189,7 @@ fn closed_to_outside(sources: &Sources<'_>, found: &Finding) -> Option<Finding> 
 /// Checks JetStream and the state of the meta group.
 fn jetstream(sources: &Sources<'_>) -> Finding {
     if sources.engine.pid().is_some() && sources.observation.is_some_and(|seen| seen.engine.is_none()) {
-        let fault = Fault::new(Reason::EngineStarting, "the engine has started and was not asked yet");
+        let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
         return Finding::of(Status::Warn, &fault, Observed::Nothing, sources.now).under_way();
     }
     let found = nats(sources, jetstream_check).at_most_warn_unless_starting();
@@ -244,7 +244,7 @@ fn quorum_lost(sources: &Sources<'_>) -> Option<Fault> {
     let here = u64::try_from(1 + reachable.len() + usize::from(witness)).unwrap_or(u64::MAX);
     (view.size > 0 && here * 2 <= view.size).then(|| {
         let message =
-            format!("{here} of the meta group's {} members can be reached, too few for a leader", view.size);
+            format!("no quorum: only {here} of {} meta group members are reachable", view.size);
         Fault::new(Reason::QuorumLost, message).open()
     })
 }
@@ -255,7 +255,7 @@ fn outsider(sources: &Sources<'_>) -> Option<Fault> {
     let (group, me) = (sources.seen.view.group.as_ref()?, sources.settings.node.as_str());
     let is_counted = group.members.iter().any(|member| member.name == me);
     (sources.settings.engine.kind == EngineKind::NatsServer && !is_counted).then(|| {
-        let message = format!("the group that {} leads does not count this node in yet", group.leader);
+        let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
         Fault::new(Reason::NotMember, message).open()
     })
 }
@@ -264,7 +264,7 @@ fn outsider(sources: &Sources<'_>) -> Option<Fault> {
 fn suspects(sources: &Sources<'_>) -> Option<Fault> {
     let (group, behind) = (sources.seen.view.group.as_ref()?, not_current(sources).join(", "));
     (!behind.is_empty()).then(|| {
-        let message = format!("the meta leader {} says that these are not current: {behind}", group.leader);
+        let message = format!("meta leader {} reports these members as not current: {behind}", group.leader);
         Fault::new(Reason::MemberNotCurrent, message).open()
     })
 }
@@ -284,12 +284,12 @@ fn witness_ill(sources: &Sources<'_>) -> Option<Fault> {
     let wanted = sources.machine.stands(StepName::Witness);
     if let Some(SpawnError { kind: SpawnErrorKind::Withheld(reason), message }) = &sources.witness.spawn_error
     {
-        return Some(Fault::new(*reason, format!("the witness {}: {message}", duty.name)));
+        return Some(Fault::new(*reason, format!("cannot start witness {}: {message}", duty.name)));
     }
     let down = || {
         let exit = sources.witness.last_exit.as_ref();
-        let how = exit.map_or(String::new(), |exit| format!(", it ended at {}", exit.time));
-        Fault::new(Reason::WitnessDown, format!("the witness {} does not run{how}", duty.name))
+        let how = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
+        Fault::new(Reason::WitnessDown, format!("witness {} is not running{how}", duty.name))
     };
     // A NimsForest that started without a cluster needs no witness.
     let alone =
@@ -313,7 +313,7 @@ fn nats(sources: &Sources<'_>, judge: fn(&crate::node::EngineObservation) -> Ver
             }
         }
         None if sources.engine.pid().is_none() => {
-            let fault = Fault::new(Reason::NatsUnreachable, "the engine does not run");
+            let fault = Fault::new(Reason::NatsUnreachable, "the engine is not running");
             Finding::of(Status::Fail, &fault, Observed::Nothing, sources.now)
         }
         None => Finding::starting(),
@@ -347,18 +347,18 @@ fn peers(sources: &Sources<'_>) -> Finding {
         Finding::of(Status::Warn, &Fault::new(reason, message).open(), observed, observation.at)
     };
     let finding = if !silent.is_empty() {
-        warn(Reason::PeerUnreachable, format!("cannot be reached: {silent}{beside}"))
+        warn(Reason::PeerUnreachable, format!("unreachable peers: {silent}{beside}"))
     } else if let Some(fault) = shut_out(peers) {
         Finding::of(Status::Warn, &fault, observed, observation.at)
     } else if !routeless.is_empty() {
-        warn(Reason::PeerNoRoute, format!("no route stands to {routeless}{beside}"))
+        warn(Reason::PeerNoRoute, format!("no route to {routeless}{beside}"))
     } else if let Some(left_out) = left_out {
         warn(Reason::PeersNotFollowed, left_out)
     } else if peers.is_empty() {
         Finding::pass(observed, "no other nodes in this forest", observation.at)
     } else {
         let text = match peers.len() {
-            1 => "the one peer is reachable".to_owned(),
+            1 => "the only peer is reachable".to_owned(),
             count => format!("all {count} peers are reachable"),
         };
         Finding::pass(observed, text, observation.at)
@@ -375,15 +375,15 @@ fn shut_out(peers: &[crate::node::Peer]) -> Option<Fault> {
     }
     let (names, from) = (names.join(", "), from.into_iter().collect::<Vec<_>>().join(", "));
     let message =
-        format!("this node comes to {names} from {from}, which its entry does not name, and is not let in");
-    let public = format!("this node comes to {names} from an address that its entry does not name");
+        format!("this node is blocked by {names}: its source address {from} is not in its registry entry");
+    let public = format!("this node connects to {names} from an address that is not in its registry entry");
     Some(Fault::new(Reason::PeerSeesOtherAddress, message).withhold(public))
 }
 
 /// Describes the registry entries of this forest that are not used as peers.
 fn left_out(sources: &Sources<'_>) -> Option<String> {
     let left_out = &sources.seen.followed().left_out;
-    (left_out.count > 0).then(|| format!("the registry has entries that are not followed: {left_out}"))
+    (left_out.count > 0).then(|| format!("some registry entries are ignored: {left_out}"))
 }
 
 fn registry(sources: &Sources<'_>) -> Finding {
@@ -400,10 +400,10 @@ fn registry(sources: &Sources<'_>) -> Finding {
             let last = copies.last().map_or("", String::as_str);
             let others = match copies.len() - 1 {
                 0 => String::new(),
-                count => format!(", and {count} older copies lie beside it"),
+                count => format!(" ({count} older corrupt files are next to it)"),
             };
             let message = format!(
-                "the registry was found corrupt and put right; what stood there is in {last}{others}"
+                "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
             );
             Finding::of(Status::Warn, &Fault::new(Reason::RegistryQuarantined, message), observed, at)
         }
@@ -428,11 +428,11 @@ fn nearer(sources: &Sources<'_>, fault: &Fault) -> Fault {
     cause.unwrap_or_else(|| fault.clone())
 }
 
-/// Returns the fault of the step `holder`, which blocks another step. Returns `None` if it has not been checked yet.
+/// Returns the fault of the step `blocker`, which blocks another step. Returns `None` if it has not been checked yet.
 fn held_by(sources: &Sources<'_>, holder: StepName) -> Option<Fault> {
     match &sources.machine.record(holder)?.standing {
         Standing::Differs(fault) | Standing::Due(fault) => {
-            let message = format!("held back by the step {}: {}", holder.as_str(), fault.message);
+            let message = format!("blocked by step {}: {}", holder.as_str(), fault.message);
             Some(Fault { message, public: None, ..fault.clone() })
         }
         _ => None,

@@ -1,12 +1,12 @@
 //! The reconcile loop of a node, as a pure state machine.
 //!
 //! ```text
-//!            PassDue                    Looked: in sync
+//!            PassRequested             Checked: in sync
 //!    idle ───────────► checking a step ─────────────────► the next step … ► idle
-//!                             │ Looked: drifted, and the step is due
+//!                             │ Checked: drifted, and no retry delay is pending
 //!                             ▼
-//!                        Act(step) in the background; the pass continues, and steps that
-//!                        depend on this one wait. Acted ► another pass
+//!                        Apply(step) in the background; the pass continues, and steps that
+//!                        depend on this one wait. Applied ► another pass
 //! ```
 //!
 //! The loop is level-triggered: every pass checks every step again, regardless of earlier results. This module never
@@ -91,7 +91,7 @@ pub struct Machine {
 
 impl Machine {
     /// Creates a state machine for `steps`, which are checked in the given order. A failed apply is retried after
-    /// `first_retry`, and the delay doubles up to [`SLOWEST_RETRY`].
+    /// `initial_retry_delay`, and the delay doubles up to [`SLOWEST_RETRY`].
     pub fn new(steps: &[StepName], first_retry: Duration) -> Self {
         let record = StepRecord {
             standing: Standing::Unknown,
@@ -239,7 +239,7 @@ impl Machine {
     }
 }
 
-/// Returns `first`, doubled for each further failure and capped at [`SLOWEST_RETRY`]. Jitter shortens it by up to a
+/// Returns `initial`, doubled for each further failure and capped at [`SLOWEST_RETRY`]. Jitter shortens it by up to a
 /// quarter.
 fn retry_delay(first: Duration, failures: u32, jitter: f64) -> Duration {
     let doubled = first.saturating_mul(1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX));
@@ -254,18 +254,18 @@ mod tests {
     use super::*;
 
     fn differs() -> Look {
-        Look::Differs(Fault::new(Reason::EntryMissing, "not there yet"))
+        Look::Differs(Fault::new(Reason::EntryMissing, "entry is missing"))
     }
 
     fn fault() -> Fault {
-        Fault::new(Reason::ShareUnreachable, "no answer")
+        Fault::new(Reason::ShareUnreachable, "no response")
     }
 
     fn machine() -> Machine {
         Machine::new(&StepName::ALL, Duration::from_secs(5))
     }
 
-    /// Runs a pass in which `world` supplies the check results. Returns the steps to apply.
+    /// Runs a pass in which `check` supplies the check results. Returns the steps to apply.
     fn pass(
         machine: &mut Machine,
         now: Instant,
@@ -388,7 +388,7 @@ mod tests {
                 let mut stood: Vec<StepName> = Vec::new();
                 let acts = pass(&mut machine, now, |step| {
                     for needed in step.needs() {
-                        assert!(stood.contains(needed), "{step:?} was looked at without {needed:?}");
+                        assert!(stood.contains(needed), "{step:?} was checked before {needed:?} was in sync");
                     }
                     match answers[StepName::ALL.iter().position(|s| *s == step).unwrap()] {
                         Answer::Stands => { stood.push(step); Ok(Look::Stands(String::new())) }

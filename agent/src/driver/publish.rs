@@ -32,7 +32,7 @@ impl Publisher {
         Self { snapshots, systemd, status: String::new(), voice: Voice::default(), was_pairing: false }
     }
 
-    /// Publishes the current state. `ending` overrides the step name during shutdown.
+    /// Publishes the current state. `step_override` replaces the step name during shutdown.
     pub(super) fn publish(&mut self, sources: &Sources<'_>, ending: Option<&'static str>) {
         let found = findings(sources);
         let last = Arc::clone(&self.snapshots.borrow());
@@ -41,8 +41,8 @@ impl Publisher {
         self.say_fallback(sources, &mut events);
         let step = ending.unwrap_or_else(|| step(sources, &found));
         if step != last.step {
-            let status = if step == "ready" { "pass" } else { "at" };
-            events.push(step, status, None, "the node is at this step now");
+            let status = if step == "ready" { "pass" } else { "info" };
+            events.push(step, status, None, "the node reached this step");
         }
         let status = systemd::status_text(step, &found);
         if status != self.status {
@@ -101,10 +101,10 @@ impl Publisher {
         let Some(record) = sources.seen.record() else { return };
         if std::mem::replace(&mut self.was_pairing, record.is_pairing) && record.witness.is_some() {
             let message = format!(
-                "the nodes that were planted together did not come in time: {} founds the group with a witness",
+                "timed out waiting for the other initial nodes; {} bootstraps the meta group with a witness",
                 record.founder
             );
-            events.push(StepName::Witness.as_str(), "at", None, &message);
+            events.push(StepName::Witness.as_str(), "info", None, &message);
         }
     }
 
@@ -116,7 +116,7 @@ impl Publisher {
 
     /// Records an event for an action of the agent itself.
     pub(super) fn event(&self, step: &str, message: &str) {
-        self.snapshots.send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "at", None, message));
+        self.snapshots.send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", None, message));
     }
 }
 

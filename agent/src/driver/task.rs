@@ -253,7 +253,7 @@ impl Driver {
 
     fn act(&mut self, name: StepName) {
         let Some(step) = self.steps.get(&name) else { return };
-        tracing::debug!(step = name.as_str(), "acting");
+        tracing::debug!(step = name.as_str(), "applying step");
         let act = step.act(self.seen.clone());
         self.jobs.push(Box::pin(async move {
             let begun = Instant::now();
@@ -330,7 +330,7 @@ impl Driver {
     /// Stops the engine if the node was removed on purpose, regardless of the state of the other steps.
     fn heed_removal(&self) {
         if let Some(since) = &self.seen.removed {
-            let reason = format!("the node was taken out on purpose at {since}");
+            let reason = format!("the node was removed from the forest at {since}");
             self.children.engine.want(Want::Stop { reason });
         }
     }
@@ -435,6 +435,6 @@ impl Driver {
 }
 
 fn overdue(name: StepName, deadline: Duration) -> Fault {
-    let message = format!("the step {} did not come back within {} s", name.as_str(), deadline.as_secs());
+    let message = format!("step {} timed out after {} s", name.as_str(), deadline.as_secs());
     Fault::new(Reason::Stale, message)
 }

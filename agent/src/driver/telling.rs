@@ -15,7 +15,7 @@ const HOLDS: Duration = Duration::from_secs(180);
 pub(super) struct Telling(Option<(Fault, Instant)>);
 
 impl Telling {
-    /// Returns the fault to report for an exit that was diagnosed as `fault`. In a crash loop (`looped`), a recent
+    /// Returns the fault to report for an exit that was diagnosed as `fault`. In a crash loop, a recent
     /// specific cause replaces a generic one.
     pub(super) fn heed(&mut self, fault: Fault, looped: bool, now: Instant) -> Fault {
         let is_general = matches!(
@@ -53,9 +53,9 @@ mod tests {
         };
         assert_eq!(heed(killed, true, 0), killed);
         assert_eq!(heed(queue, false, 1), queue);
-        assert_eq!(heed(killed, false, 2), killed, "no loop yet");
+        assert_eq!(heed(killed, false, 2), killed, "not in a crash loop yet");
         assert_eq!([heed(killed, true, 100), heed(killed, true, 250)], [queue; 2]);
         assert_eq!(heed(Reason::EngineStore, true, 260), Reason::EngineStore);
-        assert_eq!(heed(killed, true, 1000), killed, "long ago");
+        assert_eq!(heed(killed, true, 1000), killed, "the specific cause has expired");
     }
 }

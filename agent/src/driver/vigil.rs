@@ -116,7 +116,7 @@ pub(super) struct Vigil {
 }
 
 impl Vigil {
-    /// Creates a watchdog for a process that may be unresponsive for `limit`. Zero means no limit.
+    /// Creates a watchdog for a process that may be unresponsive for `timeout`. Zero means no limit.
     pub(super) fn new(limit: Duration) -> Self {
         Self { limit, ..Self::default() }
     }
@@ -151,7 +151,7 @@ impl Vigil {
         }
     }
 
-    /// Records whether the process `pid` can reach its meta leader. `hears` is also `true` if it has no leader.
+    /// Records whether the process `pid` can reach its meta leader. `is_reachable` is also `true` if it has no leader.
     pub(super) fn hears(&mut self, pid: u32, hears: bool, at: Instant) {
         if let Some(patient) = self.patient.as_mut().filter(|patient| patient.pid == pid) {
             patient.leader.look(hears, at);

@@ -108,8 +108,8 @@ mod tests {
     fn finding(reason: Option<Reason>) -> Finding {
         let now = Instant::now();
         match reason {
-            None => Finding::pass(Observed::Nothing, "well", now),
-            Some(reason) => Finding::of(Status::Warn, &Fault::new(reason, "ill"), Observed::Nothing, now),
+            None => Finding::pass(Observed::Nothing, "healthy", now),
+            Some(reason) => Finding::of(Status::Warn, &Fault::new(reason, "unhealthy"), Observed::Nothing, now),
         }
     }
 

@@ -36,22 +36,22 @@ impl State {
         let path = path.display();
         let (reason, message) = match self {
             Self::Present => return None,
-            Self::Missing => (Reason::EngineMissing, format!("there is no {path}")),
+            Self::Missing => (Reason::EngineMissing, format!("{path} does not exist")),
             Self::NotAFile(what) => (Reason::EngineNotExecutable, format!("{path} is {what}, not a file")),
-            Self::NotExecutable => (Reason::EngineNotExecutable, format!("{path} may not be executed")),
+            Self::NotExecutable => (Reason::EngineNotExecutable, format!("{path} is not executable")),
             Self::NotAProgram => (
                 Reason::EngineNotExecutable,
                 format!("{path} is neither an executable (ELF) nor a script; is it an archive?"),
             ),
             Self::WrongMachine(found) => (
                 Reason::EngineNotExecutable,
-                format!("{path} is for {found}, and this machine is {}", std::env::consts::ARCH),
+                format!("{path} is built for {found}, but this machine is {}", std::env::consts::ARCH),
             ),
             Self::OtherDigest(found) => (
                 Reason::DownloadSha256,
-                format!("{path} has sha256 {found}, which is not the configured one"),
+                format!("{path} has sha256 {found}, which does not match the configured digest"),
             ),
-            Self::Unreadable(why) => (Reason::EngineNotExecutable, format!("cannot read {path}: {why}")),
+            Self::Unreadable(why) => (Reason::EngineNotExecutable, format!("failed to read {path}: {why}")),
         };
         Some(Fault::new(reason, message))
     }

@@ -124,7 +124,7 @@ impl Certificates {
         })
     }
 
-    /// Returns the TLS files for `address` and the additional addresses `more`. With `None`, the previous certificate's
+    /// Returns the TLS files for `address` and the additional addresses `extra_addresses`. With `None`, the previous certificate's
     /// additional addresses are kept.
     fn valid_at(
         &self,
@@ -179,7 +179,7 @@ impl Certificates {
         let made = authority.issue(forest, node, &addresses, now, lifetime).map_err(|err| {
             Fault::new(
                 Reason::SecretsMissing,
-                format!("the forest's certificate authority is damaged: {err}"),
+                format!("failed to issue the node certificate because the forest's CA is invalid: {err}"),
             )
         })?;
         let (term, certificate, key) = (made.term, made.certificate, made.key);
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(digest(&certificates, &record, address), first);
         certificates.keep().unwrap();
         let later = Certificates::new(Arc::clone(&settings));
-        assert_eq!(digest(&later, &record, address), first, "by an earlier life");
+        assert_eq!(digest(&later, &record, address), first, "the certificate from the previous agent run is reused");
         assert_ne!(digest(&later, &record, "fd00::2".parse().unwrap()), first);
         let other = self::record(&authority());
         assert_ne!(digest(&later, &other, address), first);
@@ -287,7 +287,7 @@ mod tests {
         }
         let steps: Vec<_> = seen.iter().map(|(by_new, takes, _)| (*by_new, *takes)).collect();
         assert_eq!(steps, [(false, [true, true]), (true, [true, true]), (true, [false, true])]);
-        assert_ne!(seen[1].2, seen[2].2, "the old one is to be forgotten");
+        assert_ne!(seen[1].2, seen[2].2, "dropping the old CA must change the digest");
     }
 
     #[test]

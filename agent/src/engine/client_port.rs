@@ -17,7 +17,7 @@ use crate::jetstream::monitor::dialable;
 const MOST: u64 = 64 << 10;
 
 /// Returns the client port of the server `name`, which runs as the process `pid` or one of its children. The port
-/// `monitor` is skipped. The call takes the full `deadline` if one of the process's ports sends no greeting.
+/// `monitor` is skipped. The call takes the full `time_limit` if one of the process's ports sends no greeting.
 pub async fn of_process(pid: u32, name: &str, monitor: u16, deadline: Duration) -> Option<u16> {
     let listens = tokio::task::spawn_blocking(move || ports::of_process(pid)).await.ok()?;
     let others = listens.into_iter().filter(|at| at.port() != monitor);
@@ -28,12 +28,12 @@ pub async fn of_process(pid: u32, name: &str, monitor: u16, deadline: Duration) 
     join_all(greeted).await.into_iter().flatten().next()
 }
 
-/// Returns whether the server `name` accepts clients at `at`.
+/// Returns whether the server `name` accepts clients at `address`.
 pub async fn greets(at: SocketAddr, name: &str, deadline: Duration) -> bool {
     timeout(deadline, greets_clients(dialable(at), name)).await.ok().flatten().is_some()
 }
 
-/// Reads the `INFO` line at `at` and checks that it is the client greeting of `name`. A greeting to other servers has
+/// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers has
 /// no `client_id`.
 async fn greets_clients(at: SocketAddr, name: &str) -> Option<()> {
     let mut line = String::new();

@@ -71,8 +71,8 @@ pub fn variables(settings: &Settings, secrets: Option<&Secrets>) -> Result<Vec<(
 }
 
 fn unknown(settings: &Settings, name: &str) -> Fault {
-    let message = format!("{name} of engine.secrets is not among the forest's secrets");
-    let advice = format!("on the laptop, with {name} set: morpheus env {} {name}", settings.forest);
+    let message = format!("{name} is listed in engine.secrets but is not set in the forest's secrets");
+    let advice = format!("on the machine with the CLI, export {name} and run: morpheus env {} {name}", settings.forest);
     Fault::new(Reason::EngineEnv, message).advise(advice)
 }
 

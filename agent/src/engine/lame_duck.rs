@@ -54,18 +54,18 @@ pub async fn retire(pid: u32, log: &Path) -> bool {
         };
         if let Some(signal) = signal {
             if let Err(err) = kill_process(target, signal) {
-                tracing::warn!(pid, %err, "cannot tell the engine to let its clients go");
+                tracing::warn!(pid, %err, "failed to signal the engine during lame duck shutdown");
                 return false;
             }
             (told, ends) = (Some(Instant::now()), signal == Signal::INT);
         }
         tokio::time::sleep(PAUSE).await;
     }
-    tracing::warn!(pid, "the engine still runs after {} s; it is ended", PATIENCE.as_secs());
+    tracing::warn!(pid, "lame duck shutdown timed out after {} s; stopping the engine", PATIENCE.as_secs());
     false
 }
 
-/// Returns whether the server has transferred its leaderships, given its log output `said` and the time spent in lame
+/// Returns whether the server has transferred its leaderships, given its log output `log_output` and the time spent in lame
 /// duck mode.
 fn has_handed_on(said: &str, lasts: Duration) -> bool {
     said.contains(CLOSED) || (lasts >= HANDED_ON && !said.contains(CLOSES))
@@ -77,7 +77,7 @@ pub fn end(pid: u32) {
     if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
         && let Err(err) = kill_process(target, Signal::TERM)
     {
-        tracing::warn!(pid, %err, "cannot be asked to end");
+        tracing::warn!(pid, %err, "failed to send SIGTERM");
     }
 }
 

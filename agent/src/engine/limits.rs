@@ -71,7 +71,7 @@ fn memory() -> u64 {
 /// Returns the free bytes on the file system of `data_dir`.
 pub fn free_space(data_dir: &Path) -> Result<u64, Fault> {
     let stat = rustix::fs::statvfs(data_dir).map_err(|err| {
-        let message = format!("cannot tell the free space of {}: {err}", data_dir.display());
+        let message = format!("failed to get the free space of {}: {err}", data_dir.display());
         Fault::new(Reason::DataDir, message)
     })?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
@@ -101,12 +101,12 @@ mod tests {
         let kept_or_derived = || Limits::kept_or_derived(&settings).unwrap();
         let given = Limits { max_memory: 33 * MIB, max_file: 34 * MIB };
         given.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "whatever space there is by now");
+        assert_eq!(kept_or_derived(), given, "persisted limits do not depend on the current free space");
         Limits { max_file: 35 * MIB, ..given }.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "the first ones stay");
+        assert_eq!(kept_or_derived(), given, "persisted limits are not overwritten");
         std::fs::write(dir.path().join("limits.json"), "{").unwrap();
         given.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "damaged ones are no limits");
+        assert_eq!(kept_or_derived(), given, "a damaged file is replaced");
     }
 
     #[test]

@@ -28,7 +28,7 @@ fn next_piece(log: &mut impl BufRead, piece: &mut Vec<u8>) -> io::Result<()> {
     log.take(LINE).read_until(b'\n', piece).map(drop)
 }
 
-/// Parses the timestamp text and the version from the line whose marker is at the offset `at`.
+/// Parses the timestamp text and the version from the line whose marker is at the offset `offset`.
 fn server(piece: &[u8], at: usize) -> Option<(String, Version)> {
     let start = memchr::memrchr(b'\n', &piece[..at]).map_or(0, |newline| newline + 1);
     let end = memchr::memchr(b'\n', &piece[at..]).map_or(piece.len(), |length| at + length);

@@ -21,7 +21,7 @@ pub const FILE_NAME: &str = "nats-server.conf";
 
 /// Name of the client gate file, which the config includes from the same directory. It controls whether clients are
 /// admitted.
-pub const DOOR: &str = "nats-server.door";
+pub const DOOR: &str = "client-gate.conf";
 
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
         Err(_) => {
             let seconds = CHECK_DEADLINE.as_secs();
             return refused(format!(
-                "{} -t -c {} did not answer within {seconds} s",
+                "config check `{} -t -c {}` timed out after {seconds} s",
                 binary.display(),
                 path.display()
             ));
@@ -72,7 +72,7 @@ pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim().trim_start_matches("nats-server: ");
-    refused(format!("{} refuses {}: {said}", binary.display(), path.display()))
+    refused(format!("{} rejected the config {}: {said}", binary.display(), path.display()))
 }
 
 fn cannot_run(binary: &Path, err: &io::Error) -> Fault {
@@ -80,7 +80,7 @@ fn cannot_run(binary: &Path, err: &io::Error) -> Fault {
         io::ErrorKind::NotFound => Reason::EngineMissing,
         _ => Reason::EngineNotExecutable,
     };
-    Fault::new(reason, format!("cannot run {}: {err}", binary.display()))
+    Fault::new(reason, format!("failed to run {}: {err}", binary.display()))
 }
 
 /// Returns the command that starts nats-server with the config file `config`. `data_dir` must exist.

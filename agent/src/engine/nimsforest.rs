@@ -52,8 +52,8 @@ pub enum Lone {
     Listen,
 }
 
-/// Renders the registry view for `node` and its peers `others`. `own` is the node's address in the registry, and
-/// `first` is the address that NimsForest takes as its own (see `first_ipv6`).
+/// Renders the registry view for `node` and its peers `peers`. `own_address` is the node's address in the registry, and
+/// `first_address` is the address that NimsForest takes as its own (see `first_ipv6`).
 ///
 /// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is
 /// omitted, because NimsForest would connect to itself.
@@ -97,9 +97,9 @@ pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Add
 pub fn own_ipv6() -> Result<Ipv6Addr, Fault> {
     let no_address = |message: String| Fault::new(Reason::NimsforestNoAddress, message);
     let addresses = kernel::addresses()
-        .map_err(|err| no_address(format!("cannot list this machine's addresses: {err}")))?;
+        .map_err(|err| no_address(format!("failed to list this machine's addresses: {err}")))?;
     first_ipv6(addresses).ok_or_else(|| {
-        no_address("NimsForest needs an IPv6 address, and this machine has none but loopback".into())
+        no_address("NimsForest needs an IPv6 address, but this machine has none other than loopback".into())
     })
 }
 

@@ -93,7 +93,7 @@ impl Inside {
         told.or_else(|| heard().map(|heard| heard.version))
     }
 
-    /// Checks that the nats-server `program` is suitable as a standby server. An unknown version passes. This call
+    /// Checks that the nats-server `standby_binary` is suitable as a standby server. An unknown version passes. This call
     /// blocks.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl Inside {
         self.admits_beside(None, program)
     }
 
-    /// Checks `program` like `admits`. The first argument is a version that a running NimsForest has just reported,
+    /// Checks `standby_binary` like `check_standby`. The first argument is a version that a running NimsForest has just reported,
     /// which is used if no other is known.
     pub fn admits_beside(&self, told: Option<Version>, program: &Path) -> Result<(), Fault> {
         let server = self.versions.of(program, EngineKind::NatsServer)?;
@@ -115,7 +115,8 @@ impl Inside {
         }
         let minor = inside.minor();
         let message = format!(
-            "{} has the NATS server {inside} inside, and {} is {server}: only one of {minor} can make its store ready",
+            "{} embeds NATS server {inside}, but the standby server {} is version {server}: the standby \
+             server must be a {minor} release",
             self.binary.display(),
             program.display()
         );
@@ -126,8 +127,8 @@ impl Inside {
 /// Returns the remedy for an unsuitable standby server, given NimsForest's embedded version.
 pub fn advice(inside: Version) -> String {
     format!(
-        "get a nats-server of {} (https://github.com/nats-io/nats-server/releases) and name it in engine.server.binary; \
-         the agent goes on by itself then",
+        "install nats-server {} (https://github.com/nats-io/nats-server/releases) and set \
+         engine.server.binary to its path; the agent then continues automatically",
         inside.minor()
     )
 }
@@ -162,7 +163,7 @@ mod tests {
         };
         let (same, other) = (server("2.12.8"), server("2.15.1"));
         let inside = Inside::new(&settings, &Versions::default());
-        fs::write(at("forest"), "nobody can tell").unwrap();
+        fs::write(at("forest"), "no version info").unwrap();
         assert_eq!((inside.admits(&same), inside.admits(&other)), (Ok(()), Ok(())));
         inside.heard(Version::new(2, 12, 3)).unwrap();
         assert_eq!(inside.admits(&same), Ok(()));

@@ -92,7 +92,7 @@ mod tests {
             let socket = TcpListener::bind(address).unwrap();
             let bound = socket.local_addr().unwrap();
             let Some(Holder::Process { pid, name }) = holder(Some(bound.ip()), bound.port()) else {
-                panic!("{address} is held")
+                panic!("no owning process found for {address}")
             };
             assert_eq!(pid, std::process::id());
             assert!(!name.is_empty());

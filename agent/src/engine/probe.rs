@@ -35,7 +35,7 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Creates a probe with a timeout of `deadline` per request. A full probe takes at most about five times that.
+    /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times that.
     pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
         let (monitor, link) = (Monitor::new(deadline)?, Link::default());
         Ok(Self { monitor, link, client: None, process: None, found: None })
@@ -98,7 +98,7 @@ impl Probe {
         self.found.map(|(_, port)| port)
     }
 
-    /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader (`led`),
+    /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader (`has_leader`),
     /// because it would get no response and delay the detection of a new leader by the full timeout.
     async fn ask_as_client(
         &mut self,
@@ -133,12 +133,12 @@ fn starting(error: &str) -> Unanswered {
 }
 
 fn leaderless() -> Unanswered {
-    Unanswered { what: "$JS.API".to_owned(), why: "not asked, because /jsz tells no leader".to_owned() }
+    Unanswered { what: "$JS.API".to_owned(), why: "skipped because /jsz reports no meta leader".to_owned() }
 }
 
 fn not_asked() -> Unanswered {
     Unanswered {
         what: "client round trip".to_owned(),
-        why: "not tried, because the monitoring port does not answer as our server".to_owned(),
+        why: "skipped because this node's server did not respond on the monitoring port".to_owned(),
     }
 }

@@ -32,7 +32,7 @@ pub struct Versions(Arc<Mutex<HashMap<PathBuf, Known>>>);
 type Known = (Identity, Option<Version>);
 
 impl Versions {
-    /// Returns the version of `program`, or `None` if it is missing or reports no version. This call blocks.
+    /// Returns the version of `binary`, or `None` if it is missing or reports no version. This call blocks.
     ///
     /// # Errors
     /// Fails with `engine_not_executable` if `--version` times out.
@@ -57,7 +57,7 @@ impl Versions {
         Ok(version)
     }
 
-    /// Returns the version of `program` like [`Self::of`], and checks that it is supported. An unknown version passes.
+    /// Returns the version of `binary` like [`Self::of`], and checks that it is supported. An unknown version passes.
     ///
     /// # Errors
     /// Fails with `engine_unsupported` if the version is too old, and with the errors of [`Self::of`].
@@ -76,7 +76,7 @@ impl Versions {
     }
 }
 
-/// Returns whether the process `pid` runs a different file than the one now at `program`. Returns `false` for a script,
+/// Returns whether the process `pid` runs a different file than the one now at `binary`. Returns `false` for a script,
 /// because the binary that it runs is unknown.
 pub fn runs_another(pid: u32, program: &Path) -> bool {
     let (runs, stands) = (std::fs::read_link(format!("/proc/{pid}/exe")), program.canonicalize());
@@ -102,11 +102,11 @@ fn asked(program: &Path) -> Result<Option<Version>, Fault> {
         Some(Ok(line)) => Ok(Version::printed(&line)),
         Some(Err(mpsc::RecvTimeoutError::Timeout)) => {
             let message = format!(
-                "{} --version does not answer within {} s, so that nobody knows whether it may serve the store",
+                "`{} --version` timed out after {} s, so its compatibility with the store cannot be checked",
                 program.display(),
                 ANSWER.as_secs()
             );
-            Err(Fault::new(Reason::EngineNotExecutable, message).advise("wait: it is asked again"))
+            Err(Fault::new(Reason::EngineNotExecutable, message).advise("wait for the agent to retry"))
         }
         _ => Ok(None),
     }
@@ -162,7 +162,7 @@ mod tests {
             Some("2.15.1")
         );
         assert_eq!(told("#!/bin/sh\nexit 1", nats), None);
-        assert_eq!(told("no program", nats), None);
+        assert_eq!(told("not a binary", nats), None);
         let module = "x\0dep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\th1:AB=\n";
         assert_eq!(told(module, EngineKind::Nimsforest).as_deref(), Some("2.12.3"));
         assert_eq!(told("x\tgithub.com/nats-io/nats-server/v2\t", EngineKind::Nimsforest), None);

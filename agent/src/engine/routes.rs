@@ -23,7 +23,7 @@ use crate::engine::nats_config::{Config, Dial, Route};
 /// effect.
 const MARK: &str = "/";
 
-/// Returns the credentials for an engine's routes. `renewed` means that a route was missing after the old password had
+/// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old password had
 /// stopped being accepted.
 pub fn dials(record: &Record, renewed: bool) -> Vec<Dial<'_>> {
     let dial = |credentials, mark| Dial { credentials, mark };
@@ -49,14 +49,14 @@ fn ends(config: &Config) -> BTreeSet<SocketAddr> {
     config.routes.iter().map(|route| route.to).collect()
 }
 
-/// Returns whether a server that has loaded `loaded` must reload to get `planned`. The flag is whether it has a route
+/// Returns whether a server that has loaded `loaded` must reload to get `desired`. The flag is whether it has a route
 /// to every node.
 pub fn is_due(loaded: &Config, planned: &Config, all_stand: bool) -> bool {
     let same = loaded.rest() == planned.rest() && ends(loaded) == ends(planned);
     loaded != planned && !(same && all_stand)
 }
 
-/// Returns a transitional config to load instead of `planned`, which keeps the URLs from `loaded` so that no connected
+/// Returns a transitional config to load instead of `desired`, which keeps the URLs from `loaded` so that no connected
 /// route is closed. It is on disk only for the duration of the reload.
 pub fn passing(loaded: &Config, planned: &Config, all_stand: bool) -> Config {
     // Find the routes whose target stays but whose URL changes.
@@ -71,7 +71,7 @@ pub fn passing(loaded: &Config, planned: &Config, all_stand: bool) -> Config {
     Config { routes: go_on.chain(others).cloned().collect(), ..planned.clone() }
 }
 
-/// Returns whether a reload from `loaded` to `planned` keeps all routes to the remaining nodes.
+/// Returns whether a reload from `loaded` to `desired` keeps all routes to the remaining nodes.
 pub fn are_kept(loaded: &Config, planned: &Config) -> bool {
     let due = ends(planned);
     loaded.routes.iter().all(|route| planned.routes.contains(route) || !due.contains(&route.to))

@@ -76,10 +76,10 @@ mod tests {
                 super::super::nats_server::command(program, Path::new("/run/x"), Path::new("/var/x"));
             Started::new(&settings, &command)
         };
-        assert_eq!(started(5222).fits(7), Ok(true), "nobody knows better");
+        assert_eq!(started(5222).fits(7), Ok(true), "a process without a record is assumed to match");
         started(4222).note(7).unwrap();
         assert_eq!(started(4222).fits(7), Ok(true));
-        assert_eq!(started(5222).fits(7), Ok(false), "the same process, another configuration");
-        assert_eq!(started(5222).fits(8), Ok(true), "another process");
+        assert_eq!(started(5222).fits(7), Ok(false), "same process, different configuration");
+        assert_eq!(started(5222).fits(8), Ok(true), "different process");
     }
 }

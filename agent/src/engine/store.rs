@@ -43,7 +43,7 @@ pub fn look(dir: &Path) -> Result<Store, Fault> {
     Ok(if streams(dir)?.is_empty() { Store::Empty } else { Store::Standalone })
 }
 
-/// Renames the store of a stopped server to an unused name that contains `why`. Returns the new path, or `None` if
+/// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
 /// there was nothing to move.
 pub fn set_aside(dir: &Path, why: &str) -> Result<Option<PathBuf>, Fault> {
     if children(&dir.join(ROOT))?.is_empty() {
@@ -60,11 +60,11 @@ pub fn free_name(dir: &Path, why: &str) -> PathBuf {
     names.into_iter().find(|path| !path.exists()).unwrap_or_default()
 }
 
-/// Durably renames the store of a stopped server to `aside`, which must be in the same directory.
+/// Durably renames the store of a stopped server to `destination`, which must be in the same directory.
 pub fn move_to(dir: &Path, aside: &Path) -> Result<(), Fault> {
     let root = dir.join(ROOT);
     let failed = |err: io::Error| {
-        let message = format!("cannot move {} to {}: {err}", root.display(), aside.display());
+        let message = format!("failed to move {} to {}: {err}", root.display(), aside.display());
         Fault::new(Reason::DataDir, message)
     };
     fs::rename(&root, aside).map_err(failed)?;
@@ -128,7 +128,7 @@ fn children(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
 }
 
 fn unreadable(path: &Path, err: &io::Error) -> Fault {
-    Fault::new(Reason::DataDir, format!("cannot tell what lies in {}: {err}", path.display()))
+    Fault::new(Reason::DataDir, format!("failed to read the store directory {}: {err}", path.display()))
 }
 
 #[cfg(test)]

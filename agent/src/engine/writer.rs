@@ -48,7 +48,7 @@ impl Kept for Writer {
 }
 
 impl Writer {
-    /// Returns the record as it is after the version `next` has also written to the store.
+    /// Returns the record as it is after the version `candidate` has also written to the store.
     fn then(self, next: Version) -> Self {
         let accepted = self.accepted.map(|accepted| accepted.max(next));
         Self { newest: self.newest.max(next), accepted: accepted.filter(|_| next < self.newest) }
@@ -136,7 +136,7 @@ impl Written {
         opened.flat_map(|file| logged::servers(BufReader::new(file))).collect()
     }
 
-    /// Checks that `program` may use the store, and returns its version if it reports one.
+    /// Checks that `binary` may use the store, and returns its version if it reports one.
     ///
     /// # Errors
     /// Fails with `engine_downgrade` if it is older than the store allows, and with `engine_unsupported` if it is older
@@ -156,8 +156,8 @@ impl Written {
         Ok(next)
     }
 
-    /// Checks a binary that is about to be installed as the engine, like `admits`. Error messages refer to it as
-    /// `called`.
+    /// Checks a binary that is about to be installed as the engine, like `check_binary`. Error messages refer to it as
+    /// `display_name`.
     pub fn would_admit(&self, program: &Path, called: &str) -> Result<(), Fault> {
         let Some(next) = self.versions.of(program, self.kind)? else { return Ok(()) };
         next.require_supported(called)?;
@@ -172,14 +172,15 @@ impl Written {
         }
         let dir = self.dir.display();
         let message = format!(
-            "{program} is {next}, and {newest} wrote the store in {dir}: the older one may not read all of it"
+            "refusing to downgrade: {program} is version {next}, but the store in {dir} was written by \
+             {newest}, and the older server might lose data"
         );
         let advice =
-            format!("put a server of {newest} or newer in its place; the agent goes on by itself then");
+            format!("install server version {newest} or newer; the agent then continues automatically");
         Err(Fault::new(Reason::EngineDowngrade, message).advise(advice))
     }
 
-    /// Checks `program` and durably records that it is about to write to the store.
+    /// Checks `binary` and durably records that it is about to write to the store.
     ///
     /// # Errors
     /// Fails like [`Written::admits`], and with `state_dir` if the record cannot be written.
@@ -208,7 +209,7 @@ impl Written {
         if self.note.read() == Some(writer) { Ok(()) } else { self.note.write(&writer) }
     }
 
-    /// Records that the operator accepts a downgrade to `program`, provided that it can read every stream. This also
+    /// Records that the operator accepts a downgrade to `binary`, provided that it can read every stream. This also
     /// covers the local witnesses, which have no streams.
     ///
     /// # Errors
@@ -218,7 +219,7 @@ impl Written {
         self.downgrades(program)?.iter().try_for_each(|(written, writer)| written.note.write(writer))
     }
 
-    /// Checks that [`Written::accept`] would accept `program`. Writes nothing.
+    /// Checks that [`Written::accept`] would accept `binary`. Writes nothing.
     ///
     /// # Errors
     /// Fails like [`Written::accept`].
@@ -226,7 +227,7 @@ impl Written {
         self.downgrades(program).map(drop)
     }
 
-    /// Returns the stores for which `program` is a downgrade, each with the record that accepts it.
+    /// Returns the stores for which `binary` is a downgrade, each with the record that accepts it.
     fn downgrades(&self, program: &Path) -> Result<Vec<(Self, Writer)>, Fault> {
         let mut downgrades = Vec::new();
         let Some(next) = self.versions.supported(program, self.kind)? else { return Ok(downgrades) };
@@ -241,12 +242,13 @@ impl Written {
             };
             if !streams.is_empty() {
                 let message = format!(
-                    "{} is {next}, and {} wrote the store: the older one cannot read {}",
+                    "refusing to downgrade: {} is version {next}, but the store was written by {}, and \
+                     the older server cannot read these streams: {}",
                     program.display(),
                     writer.newest,
                     streams.join(", ")
                 );
-                let advice = "stay with the newer server, or delete these streams first";
+                let advice = "keep the newer server, or delete these streams first";
                 return Err(Fault::new(Reason::EngineDowngrade, message).advise(advice));
             }
             downgrades.push((written, Writer { accepted: Some(next), ..writer }));
@@ -307,7 +309,7 @@ mod tests {
         let bench = Bench::new();
         let (old, new) = (bench.program("2.12.8"), bench.program("2.15.1"));
         bench.written.begins(&new).unwrap();
-        assert_eq!(bench.written.begins(&old), Ok(()), "there is nothing in the store yet");
+        assert_eq!(bench.written.begins(&old), Ok(()), "the store is still empty");
         bench.stream();
         bench.written.begins(&new).unwrap();
         let fault = bench.written.begins(&old).unwrap_err();
@@ -347,7 +349,7 @@ mod tests {
         assert!(refused.reason == Reason::EngineDowngrade && refused.message.contains("ORDERS"), "{refused}");
         needs(3);
         assert_eq!(bench.written.accept(&ancient).unwrap_err().reason, Reason::EngineDowngrade);
-        assert!(bench.written.begins(&old).is_err(), "nobody has said so yet");
+        assert!(bench.written.begins(&old).is_err(), "the downgrade has not been accepted yet");
         bench.written.accept(&old).unwrap();
         // The newer server is still running, which must not revoke the accepted downgrade.
         bench.written.runs(Version::new(2, 15, 1)).unwrap();
@@ -355,7 +357,7 @@ mod tests {
         bench.written.begins(&old).unwrap();
         assert!(bench.written.begins(&ancient).is_err());
         bench.written.begins(&new).unwrap();
-        assert!(bench.written.begins(&old).is_err(), "the newer one has written since");
+        assert!(bench.written.begins(&old).is_err(), "the newer server has written to the store since");
     }
 
     #[test]
@@ -390,7 +392,7 @@ mod tests {
         let [old, middle, new] = ["2.12.8", "2.14.6", "2.15.1"].map(|text| text.parse::<Version>().unwrap());
         let accepted = Writer { newest: new, accepted: Some(old) };
         assert_eq!(accepted.then(old), accepted);
-        assert_eq!(accepted.then(middle), Writer { newest: new, accepted: Some(middle) }, "it may use more");
+        assert_eq!(accepted.then(middle), Writer { newest: new, accepted: Some(middle) }, "the newer version may have used newer store features");
         assert_eq!(accepted.then(new), Writer { newest: new, accepted: None });
     }
 }

@@ -67,7 +67,7 @@ pub fn untold(dir: &Path) -> Result<Vec<String>, Fault> {
     of_notes(dir, |note| Some(note.is_none()))
 }
 
-/// Returns the names of the streams with a metadata file that satisfies `is_meant`, without duplicates.
+/// Returns the names of the streams with a metadata file that satisfies `predicate`, without duplicates.
 fn of_notes(dir: &Path, is_meant: impl Fn(Option<&Value>) -> Option<bool>) -> Result<Vec<String>, Fault> {
     let meant = notes(dir)?.into_iter().filter(|(_, note)| is_meant(note.as_ref()) == Some(true));
     let mut names: Vec<String> = meant.map(|(name, _)| name).collect();

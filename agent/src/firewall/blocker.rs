@@ -24,8 +24,8 @@ pub struct Blocker {
 /// Returns the first chain in `listing` (the output of `nft -j list ruleset`) that is certain to drop traffic which
 /// `policy` allows.
 ///
-/// The agent's own table, `ours`, is skipped. `own` is the node's address. It selects the IP family of the simulated
-/// packets whose source is unknown.
+/// The agent's own table, `own_table`, is skipped. `own_ip` is the node's address. It selects the IP family of the
+/// simulated packets whose source is unknown.
 pub fn find(
     listing: &str,
     ours: &str,

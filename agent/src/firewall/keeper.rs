@@ -34,7 +34,7 @@ struct Echo {
 }
 
 impl Echo {
-    /// Returns the mismatch after `written` was written and then listed as `heard`, or `None` if the two are equal.
+    /// Returns the mismatch after `written` was written and then listed as `listed`, or `None` if the two are equal.
     fn after(last: Option<&Self>, written: Table, heard: Table) -> Option<Self> {
         let again = last.is_some_and(|last| last.written == written && last.heard == heard);
         (written != heard).then_some(Self { written, heard, again })
@@ -73,7 +73,7 @@ impl Comparison {
             _ if self.table_stands => {}
             None => {
                 let rules = self.wanted.rules();
-                changes.push(format!("table {FAMILY} {tag} is not there; it would get {rules} rules"));
+                changes.push(format!("table {FAMILY} {tag} is missing; would create it with {rules} rules"));
             }
             Some(standing) => {
                 let list = |all: BTreeSet<&str>, but: &BTreeSet<&str>| {
@@ -81,16 +81,16 @@ impl Comparison {
                 };
                 let let_in = list(self.wanted.peers(), &standing.peers());
                 let shut_out = list(standing.peers(), &self.wanted.peers());
-                changes.extend((!let_in.is_empty()).then(|| format!("would let in {let_in}")));
-                changes.extend((!shut_out.is_empty()).then(|| format!("would shut out {shut_out}")));
+                changes.extend((!let_in.is_empty()).then(|| format!("would allow {let_in}")));
+                changes.extend((!shut_out.is_empty()).then(|| format!("would block {shut_out}")));
                 if changes.is_empty() {
-                    changes.push(format!("the rules in table {FAMILY} {tag} are not ours; they would be"));
+                    changes.push(format!("table {FAMILY} {tag} has drifted; would replace its rules"));
                 }
             }
         }
         if !self.ufw.is_empty() {
             let (add, delete) = (self.ufw.add.len(), self.ufw.delete.len());
-            changes.push(format!("ufw would get {add} rules more and {delete} less"));
+            changes.push(format!("would add {add} and delete {delete} ufw rules"));
         }
         changes.join("; ")
     }
@@ -132,7 +132,7 @@ impl Keeper {
             *self.echo.lock().unwrap_or_else(PoisonError::into_inner) = echo;
         }
         self.change_ufw(&found.ufw).await?;
-        Ok(format!("{} rules stand in table {FAMILY} {}", found.wanted.rules(), self.tag))
+        Ok(format!("{} rules active in table {FAMILY} {}", found.wanted.rules(), self.tag))
     }
 
     /// Removes all of the agent's rules and no others. Returns whether there was anything to remove.
@@ -166,7 +166,7 @@ impl Keeper {
         let ports: Vec<_> = found.ports.iter().map(ToString::to_string).collect();
         let blocker::Blocker { family, table, chain, .. } = found;
         let message = format!(
-            "chain {chain} of table {family} {table}, which is not ours, drops what comes in for TCP {}",
+            "third-party chain {chain} in table {family} {table} drops inbound traffic to TCP {}",
             ports.join(", ")
         );
         Err(Fault::new(Reason::FirewallBlockedByOther, message))
@@ -208,5 +208,5 @@ impl Keeper {
 }
 
 fn unreadable(err: &serde_json::Error) -> Fault {
-    Fault::new(Reason::FirewallFailed, format!("nft's list of rules is not JSON: {err}"))
+    Fault::new(Reason::FirewallFailed, format!("failed to parse nft output as JSON: {err}"))
 }

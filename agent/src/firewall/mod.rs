@@ -3,7 +3,7 @@
 //! ```text
 //! settings, registry ──► policy ──► table   (the agent's own nftables table)
 //!                          │   └──► ufw     (ufw rules with the agent's comment, if ufw is active)
-//!                          └──────► blocker (detects other rules that drop traffic that the agent allows)
+//!                          └──────► conflicts (detects other rules that drop traffic that the agent allows)
 //! ```
 //!
 //! The modules in the diagram are pure. [`keeper`] compares and applies the rules, and only [`tools`] runs commands.

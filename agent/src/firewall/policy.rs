@@ -126,7 +126,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns the configuration of `grove-node-1`, with the lines in `more` appended.
+    /// Returns the configuration of `grove-node-1`, with the lines in `extra` appended.
     pub(crate) fn settings(more: &str) -> Settings {
         let text = format!("forest_id: grove\nnode_id: grove-node-1\n{more}");
         Settings::parse(&text, Path::new("agent.yaml")).unwrap()
@@ -178,7 +178,7 @@ pub(crate) mod tests {
         assert!(peers(1).contains(&"fd00::1:e".parse().unwrap()));
         let many = peers(255);
         assert_eq!(many.len(), 255 + MOST_MORE);
-        assert!(many.contains(&"fd00::ff".parse().unwrap()), "no node is shut out by the others' lists");
+        assert!(many.contains(&"fd00::ff".parse().unwrap()), "primary addresses are always allowed");
     }
 
     #[test]
@@ -208,7 +208,7 @@ pub(crate) mod tests {
         assert_eq!(gate(&policy(None), 4224), Who::Anyone);
         let known = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
         assert_eq!(gate(&policy(Some(&nets)), 4224), Who::PeersAnd(known.to_vec()));
-        assert_eq!(gate(&policy(Some(&[])), 4224), Who::PeersAnd(Vec::new()), "nobody");
+        assert_eq!(gate(&policy(Some(&[])), 4224), Who::PeersAnd(Vec::new()), "peers only");
         assert_eq!(gate(&policy(None), 6224), Who::PeersAnd(Vec::new()));
     }
 

@@ -32,7 +32,7 @@ impl Table {
                 "hook": hook, "prio": 0, "policy": "accept"}}));
         }
         let here = matches("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
-        objects.push(rule(name, "input", "this machine", vec![here], "accept"));
+        objects.push(rule(name, "input", "loopback", vec![here], "accept"));
         for gate in &policy.gates {
             objects.extend(gate_rules(name, gate));
         }
@@ -43,9 +43,9 @@ impl Table {
         ];
         let stranger = matches("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
         let strangers = metadata.iter().cloned().chain([stranger]).collect();
-        objects.push(rule(name, "output", "metadata, for root only", strangers, "drop"));
+        objects.push(rule(name, "output", "metadata service: root only", strangers, "drop"));
         // Packets from containers and virtual machines on this host are forwarded and have no local user id.
-        objects.push(rule(name, "forward", "metadata, not for guests", metadata, "drop"));
+        objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
         Self { name: name.to_owned(), objects: canonical(objects) }
     }
 

@@ -15,7 +15,7 @@ use tokio::process::Command;
 use crate::fault::{Fault, chain};
 
 /// Timeout for one command. nft normally finishes within milliseconds, and ufw within half a second.
-const DEADLINE: Duration = Duration::from_secs(15);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The file that records whether ufw is enabled.
 const UFW_CONF: &str = "/etc/ufw/ufw.conf";
 /// The files in which ufw stores its rules.
@@ -28,16 +28,16 @@ pub enum ToolError {
     #[error("{program} is not installed")]
     Missing { program: &'static str },
     /// The binary could not be run.
-    #[error("failed to run {}", program.display())]
-    Run { program: PathBuf, source: io::Error },
+    #[error("failed to run {}", path.display())]
+    Run { path: PathBuf, source: io::Error },
     /// The command timed out.
-    #[error("`{program} {args}` did not end within {} s", DEADLINE.as_secs())]
+    #[error("`{program} {args}` timed out after {} s", COMMAND_TIMEOUT.as_secs())]
     Overdue {
         program: &'static str,
         /// The command's arguments.
         args: String,
     },
-    #[error("`{program} {args}` refused: {said}")]
+    #[error("`{program} {args}` failed: {said}")]
     Refused {
         program: &'static str,
         /// The command's arguments.
@@ -79,7 +79,7 @@ impl From<ToolError> for Fault {
 
 /// The system operations that the firewall needs.
 pub trait Tools: Send + Sync {
-    /// Runs `program` with `args`, writes `input` to its stdin, and returns its stdout.
+    /// Runs `binary` with `args`, writes `input` to its stdin, and returns its stdout.
     fn run(
         &self,
         program: &'static str,
@@ -127,9 +127,9 @@ impl Tools for System {
         command.env("LC_ALL", "C").kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         async move {
-            let done = tokio::time::timeout(DEADLINE, finish(command, input)).await;
+            let done = tokio::time::timeout(COMMAND_TIMEOUT, finish(command, input)).await;
             let done = done.map_err(|_| ToolError::Overdue { program, args: shown.clone() })?;
-            let output = done.map_err(|source| ToolError::Run { program: file, source })?;
+            let output = done.map_err(|source| ToolError::Run { path: file, source })?;
             if output.status.success() {
                 return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
             }
@@ -180,7 +180,7 @@ fn read(path: &Path) -> Result<Option<String>, Fault> {
 /// Returns the first non-empty line of `stderr`, without nft's location and `Error:` prefixes.
 fn first_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
-    let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("it did not say why");
+    let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no error output");
     line.trim_start_matches("internal:0:0-0: ").trim_start_matches("Error: ").to_owned()
 }
 

@@ -48,7 +48,7 @@ impl Standing {
         standing
     }
 
-    /// Returns the changes that add the missing rules of `wanted` and delete all other rules of the agent.
+    /// Returns the changes that add the missing rules of `desired` and delete all other rules of the agent.
     pub fn plan(&self, wanted: &BTreeSet<Rule>) -> Plan {
         let add = wanted.iter().filter(|rule| !self.ours.contains(rule) && !self.others.contains(rule));
         Plan { add: add.cloned().collect(), delete: self.ours.difference(wanted).cloned().collect() }

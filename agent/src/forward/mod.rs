@@ -3,7 +3,7 @@
 //! on `listen.client` itself.
 //!
 //! ```text
-//!   clients ──► listen.client ──► port ──► carry ──► NimsForest's port
+//!   clients ──► listen.client ──► listener ──► relay ──► NimsForest's port
 //!                                  ▲
 //!      reconciler snapshots ───────┘   (the current process and its client address)
 //! ```

@@ -56,7 +56,7 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Accepts clients and relays them to `onward` indefinitely. Dropping the future closes the port and all
+    /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
     pub(super) async fn forward(&self, onward: Option<Onward>) -> Infallible {
         let Some(onward) = onward else {
@@ -64,7 +64,7 @@ impl Port {
             return std::future::pending().await;
         };
         let listener = self.open().await;
-        tracing::info!("clients are forwarded from {} to {}", self.listen, onward.at);
+        tracing::info!(listen = %self.listen, upstream = %onward.at, "proxying clients to NimsForest");
         self.trouble.send_replace(None);
         let mut guests = JoinSet::new();
         loop {
@@ -75,14 +75,14 @@ impl Port {
                         let patience = self.limits.patience;
                         guests.spawn(async move {
                             if let Err(err) = serve(client, onward.at, patience).await {
-                                tracing::debug!("the connection of {from} ended: {err}");
+                                tracing::debug!(client = %from, %err, "proxied connection failed");
                             }
                         });
                     }
                     // The client disconnected before it was accepted.
                     Err(err) if err.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(err) => {
-                        tracing::warn!("no client can be taken at {}: {err}; trying again", self.listen);
+                        tracing::warn!(listen = %self.listen, %err, "failed to accept a client; retrying");
                         sleep(PAUSE).await;
                     }
                 },
@@ -104,7 +104,7 @@ impl Port {
                         is_news
                     });
                     if is_news {
-                        tracing::warn!("cannot listen for clients at {why}; trying again");
+                        tracing::warn!(error = %why, "failed to bind the client port; retrying");
                     }
                 }
             }

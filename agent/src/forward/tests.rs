@@ -75,7 +75,7 @@ fn until<T>(mut found: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = found() {
             return found;
         }
-        assert!(begun.elapsed() < HANG, "it does not come");
+        assert!(begun.elapsed() < HANG, "timed out waiting for the condition");
         thread::park_timeout(Duration::from_millis(5));
     }
 }
@@ -87,7 +87,7 @@ fn is_closed(mut client: TcpStream) -> bool {
 #[test]
 fn proxy_relays_data_unchanged_and_supports_half_close() {
     let set = Set::new(free());
-    assert!(TcpStream::connect(set.listen).is_err(), "with nobody to forward to nothing listens");
+    assert!(TcpStream::connect(set.listen).is_err(), "the proxy must not listen without a target");
     set.runs(1, engine("one"));
     let mut client = set.client("one");
     let sent: Vec<u8> = (0..3_000_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();

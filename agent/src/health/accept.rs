@@ -77,7 +77,7 @@ pub(super) async fn accept(listener: TcpListener, app: Router, tls: Tls, limits:
                 Ok((stream, from)) => port.take(stream, from).await,
                 Err(err) if is_of_the_caller(&err) => {}
                 Err(err) => {
-                    tracing::warn!("no connection can be taken for /health: {err}; trying again");
+                    tracing::warn!(%err, "failed to accept a connection on the health port; retrying");
                     tokio::time::sleep(PAUSE).await;
                 }
             },
@@ -154,7 +154,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, app: Router, tls: Tls, patie
     let Some(acceptor) = tls.acceptor() else { return };
     match acceptor.accept(stream).await {
         Ok(stream) => speak(stream, from, app).await,
-        Err(err) => tracing::trace!("no TLS with {from}: {err}"),
+        Err(err) => tracing::trace!(peer = %from, %err, "TLS handshake failed on the health port"),
     }
 }
 
@@ -169,7 +169,7 @@ async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin, from: SocketAddr, ap
     http.max_buf_size(HEAD).header_read_timeout(None);
     let served = http.serve_connection(TokioIo::new(stream), service).await;
     if let Err(err) = served {
-        tracing::trace!("a connection from {from} ended: {err}");
+        tracing::trace!(peer = %from, %err, "connection to the health port failed");
     }
 }
 

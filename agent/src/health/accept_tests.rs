@@ -55,7 +55,7 @@ fn patience(request: Duration, idle: Duration) -> Patience {
 /// Reads until the server closes or resets the connection.
 async fn rest(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
-    let _ = timeout(HANG, stream.read_to_end(&mut bytes)).await.expect("it is closed");
+    let _ = timeout(HANG, stream.read_to_end(&mut bytes)).await.expect("the server should close the connection");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -63,7 +63,7 @@ async fn rest(mut stream: TcpStream) -> String {
 async fn asked(stream: &mut TcpStream) -> String {
     stream.write_all(ASK).await.unwrap();
     let mut bytes = [0; 1024];
-    let count = timeout(HANG, stream.read(&mut bytes)).await.expect("an answer").unwrap();
+    let count = timeout(HANG, stream.read(&mut bytes)).await.expect("the server should respond").unwrap();
     String::from_utf8_lossy(&bytes[..count]).into_owned()
 }
 
@@ -89,12 +89,12 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", port.at);
         client.build().unwrap().get(format!("https://n1:{}/", port.at.port())).send().await
     };
-    asked_by(&ours).await.expect_err("it has no certificate yet");
+    asked_by(&ours).await.expect_err("TLS should fail before a certificate exists");
     let made = ours.issue(&forest, &"n1".parse().unwrap(), &[], now, LIFETIME).unwrap();
     std::fs::write(&file, made.certificate + made.key.expose()).unwrap();
     assert!(asked_by(&ours).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
-    asked_by(&others).await.expect_err("another forest's");
-    assert!(asked(&mut port.from(7).await).await.contains("200"), "in clear as well");
+    asked_by(&others).await.expect_err("another forest's CA should reject the certificate");
+    assert!(asked(&mut port.from(7).await).await.contains("200"), "plain HTTP should still work");
 }
 
 #[tokio::test]
@@ -130,10 +130,10 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    dripped.await.expect("it is closed");
+    dripped.await.expect("the server should close the connection");
     let mut patient = port.from(1).await;
     tokio::time::sleep(2 * short).await;
-    assert!(asked(&mut patient).await.contains("200"), "nothing was begun");
+    assert!(asked(&mut patient).await.contains("200"), "an idle connection should outlast the request timeout");
 
     let port = Served::new(9, 9, patience(HANG, long)).await;
     assert_eq!(rest(port.from(1).await).await, "");

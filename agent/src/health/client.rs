@@ -18,7 +18,7 @@ const MAX_FOREST: usize = 16 << 20;
 
 /// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
-#[error("no agent answers at {url}: {cause}")]
+#[error("failed to query the agent at {url}: {cause}")]
 pub struct NoAnswer {
     url: String,
     cause: String,
@@ -141,12 +141,12 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     while let Some(chunk) = response.chunk().await.map_err(|err| failed(&err))? {
         body.extend_from_slice(&chunk);
         if body.len() > most {
-            let cause = format!("what answers is no forest-agent (more than {} MiB)", most >> 20);
+            let cause = format!("the response is not from a forest-agent (larger than {} MiB)", most >> 20);
             return Err(NoAnswer { url, cause, is_silence: false });
         }
     }
     serde_json::from_slice(&body).map_err(|err| {
-        let cause = format!("what answers is no forest-agent ({err})");
+        let cause = format!("the response is not from a forest-agent ({err})");
         NoAnswer { url: url.clone(), cause, is_silence: false }
     })
 }
@@ -154,7 +154,7 @@ async fn get_once<T: serde::de::DeserializeOwned>(
 /// Returns only the innermost cause, because reqwest's outer errors repeat the URL.
 fn cause(err: &reqwest::Error) -> String {
     if err.is_timeout() {
-        return format!("no answer within {} s", DEADLINE.as_secs());
+        return format!("timed out after {} s", DEADLINE.as_secs());
     }
     let mut source: &dyn std::error::Error = err;
     while let Some(inner) = source.source() {

@@ -106,7 +106,7 @@ mod tests {
         assert!(found.iter().all(|found| found.contains_key("1")));
         assert!(gathering.join().await.contains_key("1"));
         sleep(FRESH).await;
-        assert!(gathering.join().await.contains_key("2"), "what is old is gathered anew");
+        assert!(gathering.join().await.contains_key("2"), "an expired result should trigger a new query");
     }
 
     #[tokio::test(start_paused = true)]

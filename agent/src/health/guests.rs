@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn address_at_its_limit_evicts_its_own_oldest_connection() {
         let full = guests(9, 2, &["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"]);
-        assert_eq!(full.room("10.0.0.1".parse().unwrap()), Room::InPlaceOf(0), "in exchange for its oldest");
+        assert_eq!(full.room("10.0.0.1".parse().unwrap()), Room::InPlaceOf(0), "should evict its oldest connection");
         assert_eq!(full.room("10.0.0.2".parse().unwrap()), Room::Free);
     }
 
@@ -124,7 +124,7 @@ mod tests {
                 }
                 guests.enter(key, ip);
                 prop_assert!(guests.standing.len() <= 16);
-                prop_assert!(guests.standing[0].0 == 0, "the only one of its network had to go");
+                prop_assert!(guests.standing[0].0 == 0, "the only connection from its network was evicted");
             }
         }
     }

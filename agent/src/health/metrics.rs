@@ -112,16 +112,16 @@ fn of_agent(registry: &mut Registry, report: &HealthReport) {
         engine_kind: report.engine.kind.clone(),
         engine_version: report.engine.version.clone().unwrap_or_default(),
     };
-    registry.register("node", "Which node this is, and what it runs", Info::new(identity));
+    registry.register("node", "Forest, node id, agent version and engine of this node", Info::new(identity));
     let uptime = Some(whole(report.uptime_seconds));
-    seconds(registry, "uptime", "How long the agent has been running", uptime);
+    seconds(registry, "uptime", "Time since the agent started", uptime);
     let roles = Family::<Playing, Gauge>::default();
     for role in [Role::Active, Role::Standby, Role::None] {
         roles.get_or_create(&Playing { role: role.as_str() }).set(i64::from(role == report.role));
     }
-    registry.register("role", "1: what this node is to NimsForest", roles);
+    registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
     let status = Some(level(report.status));
-    gauge(registry, "health_status", "The node's verdict: 0 pass, 1 warn, 2 fail", status);
+    gauge(registry, "health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
 }
 
 fn of_checks(registry: &mut Registry, report: &HealthReport) {
@@ -133,33 +133,33 @@ fn of_checks(registry: &mut Registry, report: &HealthReport) {
             reasons.get_or_create(&Reasoned { check, reason: reason.to_string() }).set(1);
         }
     }
-    registry.register("check_status", "A check of /health: 0 pass, 1 warn, 2 fail", statuses);
-    registry.register("check_reason", "1: why a check does not pass, as a stable reason code", reasons);
+    registry.register("check_status", "Status of each /health check: 0 pass, 1 warn, 2 fail", statuses);
+    registry.register("check_reason", "1 for each check that does not pass, labelled with its reason code", reasons);
 }
 
 fn of_engine(registry: &mut Registry, report: &HealthReport, up: bool) {
     let engine = &report.engine;
     let up = Some(f64::from(u8::from(up)));
-    gauge(registry, "engine_up", "1 while the engine's process lives, else 0", up);
-    gauge(registry, "engine_pid", "The engine's process id, while it lives", engine.pid.map(f64::from));
+    gauge(registry, "engine_up", "1 if the engine process is running, otherwise 0", up);
+    gauge(registry, "engine_pid", "Process id of the running engine", engine.pid.map(f64::from));
     let restarts: Counter = Counter::default();
     restarts.inc_by(engine.restarts);
-    let help = "Starts of the engine after the first, since the agent began";
+    let help = "Engine restarts since the agent started";
     registry.register("engine_restarts", help, restarts);
     let Load { cpu_percent, mem_mb, connections } = report.load;
-    gauge(registry, "engine_cpu_percent", "The engine's load, in percent of one core", cpu_percent);
+    gauge(registry, "engine_cpu_percent", "CPU usage of the engine, in percent of one core", cpu_percent);
     let bytes = mem_mb.map(|megabytes| megabytes * 1_048_576.0);
-    gauge(registry, "engine_memory_bytes", "The engine's resident memory", bytes);
-    gauge(registry, "engine_connections", "Clients that are connected to the engine", connections.map(whole));
+    gauge(registry, "engine_memory_bytes", "Resident memory of the engine", bytes);
+    gauge(registry, "engine_connections", "Client connections to the engine", connections.map(whole));
     let rtt = observed(report, CheckName::NatsServer).map(|ms| ms / 1e3);
-    seconds(registry, "nats_rtt", "A client's round trip through the local engine", rtt);
+    seconds(registry, "nats_rtt", "Client round-trip time to the local NATS server", rtt);
 }
 
 fn of_jetstream(registry: &mut Registry, report: &HealthReport) {
-    let help = "Members of JetStream's meta group, the witness among them";
+    let help = "Members of the JetStream meta group, including the witness";
     gauge(registry, "jetstream_meta_members", help, observed(report, CheckName::NatsJetstream));
     let leads = report.leader.as_ref().map(|leader| f64::from(u8::from(*leader == report.node_id)));
-    gauge(registry, "jetstream_meta_leader", "1 where this node leads the meta group, else 0", leads);
+    gauge(registry, "jetstream_meta_leader", "1 if this node is the meta leader, otherwise 0", leads);
     let Some(held) = &report.jetstream else { return };
     let JetStreamReport {
         storage_bytes,
@@ -171,18 +171,18 @@ fn of_jetstream(registry: &mut Registry, report: &HealthReport) {
         ..
     } = held;
     for (name, help, value) in [
-        ("storage_bytes", "Bytes of streams in files", storage_bytes),
-        ("storage_limit_bytes", "How many bytes of streams there may be in files", storage_limit_bytes),
-        ("memory_bytes", "Bytes of streams in memory", memory_bytes),
-        ("streams", "Streams with a copy on this node", streams),
-        ("consumers", "Consumers of those streams", consumers),
-        ("messages", "Messages in those streams", messages),
+        ("storage_bytes", "JetStream file storage in use", storage_bytes),
+        ("storage_limit_bytes", "JetStream file storage limit", storage_limit_bytes),
+        ("memory_bytes", "JetStream memory storage in use", memory_bytes),
+        ("streams", "Streams with a replica on this node", streams),
+        ("consumers", "Consumers of the streams on this node", consumers),
+        ("messages", "Messages in the streams on this node", messages),
         (
             "leaderless_streams",
-            "Those of the streams that nobody leads: they take nothing in",
+            "Streams on this node that have no leader and cannot accept messages",
             &held.leaderless,
         ),
-        ("copies_behind", "Copies elsewhere, of streams led here, that have not all of them", &held.behind),
+        ("replicas_behind", "Lagging replicas of the streams that this node leads", &held.behind),
     ] {
         gauge(registry, &format!("jetstream_{name}"), help, Some(whole(*value)));
     }
@@ -190,11 +190,11 @@ fn of_jetstream(registry: &mut Registry, report: &HealthReport) {
 
 fn of_peers(registry: &mut Registry, report: &HealthReport) {
     let peers = report.checks[CheckName::PeersReachable].peers.as_deref();
-    #[expect(clippy::cast_precision_loss, reason = "a number of nodes")]
+    #[expect(clippy::cast_precision_loss, reason = "the node count is small")]
     let known = peers.map(|peers| peers.len() as f64);
-    gauge(registry, "peers_known", "Other nodes of the forest, by the registry", known);
+    gauge(registry, "peers_known", "Other nodes of the forest that are listed in the registry", known);
     let reachable = observed(report, CheckName::PeersReachable);
-    gauge(registry, "peers_reachable", "Those of them whose cluster port answers", reachable);
+    gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
     let (routes, latencies) = (Family::<OfPeer, Gauge>::default(), Family::<OfPeer, Decimal>::default());
     for PeerReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
         let peer = OfPeer { peer: node_id.clone() };
@@ -203,8 +203,8 @@ fn of_peers(registry: &mut Registry, report: &HealthReport) {
             latencies.get_or_create(&peer).set(rtt / 1e3);
         }
     }
-    registry.register("peer_route", "1 where a route to this node stands, else 0", routes);
-    let help = "How long a sign takes on that route, there and back";
+    registry.register("peer_route", "1 if a route to the peer is connected, otherwise 0", routes);
+    let help = "Round-trip time of the route to the peer";
     registry.register_with_unit("peer_rtt", help, Unit::Seconds, latencies);
 }
 
@@ -217,25 +217,25 @@ fn of_acts(registry: &mut Registry, acts: &Acts) {
         took.get_or_create(&OfStep { step }).inc_by(tally.took.as_secs_f64());
     }
     let help =
-        "How often the agent had something to put right, by the step that it was about, and what came of it";
-    registry.register("acts", help, ended);
-    let help = "How long that took, with what it waited for: at the registry, other writers";
-    registry.register_with_unit("acts_duration", help, Unit::Seconds, took);
+        "Times that the reconciler applied a step, by step and outcome";
+    registry.register("step_applies", help, ended);
+    let help = "Time spent applying each step, including waits such as for the registry lease";
+    registry.register_with_unit("step_apply_duration", help, Unit::Seconds, took);
 }
 
 fn of_surroundings(registry: &mut Registry, report: &HealthReport) {
     let age = observed(report, CheckName::RegistryEntry);
-    seconds(registry, "registry_age", "How long ago the registry was last read well", age);
+    seconds(registry, "registry_age", "Time since the last successful read of the registry", age);
     let latency = observed(report, CheckName::ShareMounted).map(|ms| ms / 1e3);
-    seconds(registry, "share_latency", "How long the share took to answer", latency);
+    seconds(registry, "share_latency", "Duration of the last probe of the share", latency);
     let rules = observed(report, CheckName::FirewallRules);
-    gauge(registry, "firewall_rules", "Firewall rules of ours that stand", rules);
+    gauge(registry, "firewall_rules", "Active firewall rules managed by the agent", rules);
     let until: Option<Timestamp> = report.certificate.as_ref().and_then(|it| it.until.parse().ok());
-    let help = "When the certificate ends by which the others know this node, since 1970";
-    #[expect(clippy::cast_precision_loss, reason = "seconds: none comes near 2^53")]
-    seconds(registry, "certificate_end_timestamp", help, until.map(|until| until.as_second() as f64));
+    let help = "Expiry of this node's TLS certificate, as a Unix timestamp";
+    #[expect(clippy::cast_precision_loss, reason = "a Unix timestamp is far below 2^53")]
+    seconds(registry, "certificate_expiry_timestamp", help, until.map(|until| until.as_second() as f64));
     let stage = report.rotation.map(|progress| f64::from(progress.stage as u8));
-    let help = "How far the last replacement of credentials is here: 0 offered, 1 accepted, 2 done";
+    let help = "Stage of the latest credential rotation on this node: 0 offered, 1 accepted, 2 done";
     gauge(registry, "rotation_stage", help, stage);
 }
 
@@ -247,7 +247,7 @@ fn level(status: Status) -> f64 {
     f64::from(status as u8)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "seconds and connections: none comes near 2^53")]
+#[expect(clippy::cast_precision_loss, reason = "these counts are far below 2^53")]
 fn whole(value: u64) -> f64 {
     value as f64
 }

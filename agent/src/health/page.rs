@@ -26,7 +26,7 @@ const EVENTS: usize = 30;
 
 /// Column headings of the node table.
 const HEADS: [&str; 9] =
-    ["node", "health", "server", "CPU", "last hour", "memory", "clients", "stored", "certificate until"];
+    ["node", "health", "server", "CPU", "CPU, last hour", "memory", "clients", "stored", "certificate expires"];
 
 /// The data that the page shows.
 pub(super) struct Page<'a> {
@@ -54,7 +54,7 @@ impl Page<'_> {
                     style nonce=(nonce) { (PreEscaped(STYLE)) }
                 }
                 body {
-                    p #silent role="status" { (self.node) " does not answer any more: what is below was true before." }
+                    p #offline role="status" { (self.node) " is not responding. The data below may be out of date." }
                     (self.content(word))
                     script nonce=(nonce) { (PreEscaped(SCRIPT)) }
                 }
@@ -66,10 +66,10 @@ impl Page<'_> {
         html! {
             main {
                 h1 { (self.forest) ": " span class=(verdict) { (verdict) } }
-                p .soft { "as " (self.node) " sees it" }
+                p .muted { "as seen from " (self.node) }
                 div .parts { (self.picture()) (self.table()) }
                 (streams::table(self.forest, self.nodes))
-                h2 { "What each node says" }
+                h2 { "Health checks by node" }
                 @for (node, report) in self.nodes { (self.checks(node, report.as_ref())) }
                 @if !self.events.is_empty() { (self.history()) }
             }
@@ -88,13 +88,13 @@ impl Page<'_> {
         let said = format!(
             "{} nodes; {}",
             places.len(),
-            leader.map_or("no leader".to_owned(), |it| format!("{it} leads"))
+            leader.map_or("no meta leader".to_owned(), |it| format!("{it} is the meta leader"))
         );
         html! {
             svg viewBox="0 0 320 250" role="img" aria-label=(said) {
                 @for route in self.routes() {
                     @if let (Some(from), Some(to)) = (places.get(route.one), places.get(route.other)) {
-                        line .(if route.stands { "route" } else { "cut" })
+                        line .(if route.stands { "route" } else { "route-down" })
                             x1=(whole(from.0)) y1=(whole(from.1)) x2=(whole(to.0)) y2=(whole(to.1)) {}
                         @if let Some(rtt) = route.rtt_ms && route.stands && places.len() <= ROUTES_TOLD {
                             text .rtt x=(whole(f64::midpoint(from.0, to.0))) y=(whole(f64::midpoint(from.1, to.1) + 3.0)) {
@@ -108,7 +108,7 @@ impl Page<'_> {
                     g .(word(report.as_ref().map(|report| report.status))) {
                         circle .node cx=(whole(x)) cy=(whole(y)) r=(whole(RADIUS)) {}
                         @if leader == Some(node.as_str()) {
-                            circle .leads cx=(whole(x)) cy=(whole(y)) r=(whole(RADIUS + 5.0)) {}
+                            circle .leader cx=(whole(x)) cy=(whole(y)) r=(whole(RADIUS + 5.0)) {}
                         }
                         text x=(whole(x)) y=(whole(y + RADIUS + 18.0)) { (short(node, self.forest)) }
                     }
@@ -143,9 +143,9 @@ impl Page<'_> {
     fn table(&self) -> Markup {
         let leader = self.leader();
         html! {
-            div .wide tabindex="0" {
+            div .scrollable tabindex="0" {
                 table {
-                    caption { "The engines" }
+                    caption { "Nodes" }
                     thead { tr { @for head in HEADS { th scope="col" { (head) } } } }
                     tbody {
                         @for (node, report) in self.nodes {
@@ -161,7 +161,7 @@ impl Page<'_> {
                                     td { (load.connections.map_or("-".to_owned(), |count| count.to_string())) }
                                     td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamReport::stored)) }
                                     td { (certificate.as_ref().and_then(|it| it.until.get(..10)).unwrap_or("-")) }
-                                } @else { td colspan=(HEADS.len() - 2) { "does not answer" } }
+                                } @else { td colspan=(HEADS.len() - 2) { "no response" } }
                             }
                         }
                     }
@@ -175,9 +175,9 @@ impl Page<'_> {
         let status = report.map(|report| report.status);
         html! {
             details id={ "node-" (node) } open[status != Some(Status::Pass)] {
-                summary { span .word .(word(status)) { (word(status)) } " " (node) }
+                summary { span .status .(word(status)) { (word(status)) } " " (node) }
                 @if let Some(report) = report {
-                    p .soft { "forest-agent " (report.release_id) }
+                    p .muted { "forest-agent " (report.release_id) }
                     ul {
                         @for (name, check) in report.checks.iter() {
                             li {
@@ -190,7 +190,7 @@ impl Page<'_> {
                         @for note in &report.notes { li { "note: " (note.output) } }
                     }
                 } @else {
-                    p { "Its agent did not answer in time. On the laptop: morpheus grow " (self.forest) " --repair" }
+                    p { "The agent did not respond in time. To repair the node, run: morpheus repair " (self.forest) }
                 }
             }
         }
@@ -201,7 +201,7 @@ impl Page<'_> {
         events.sort_by(|(_, one), (_, other)| other.time.cmp(&one.time));
         html! {
             details #events {
-                summary { "What changed lately" }
+                summary { "Recent events" }
                 ol {
                     @for (node, event) in events.into_iter().take(EVENTS) {
                         li {
@@ -228,7 +228,7 @@ struct Route<'a> {
 /// Renders a node's roles in parentheses.
 fn duties(report: Option<&HealthReport>, leads: bool) -> Markup {
     let duties = health::duties(report, leads);
-    html! { @if !duties.is_empty() { " " span .soft { "(" (duties.join(", ")) ")" } } }
+    html! { @if !duties.is_empty() { " " span .muted { "(" (duties.join(", ")) ")" } } }
 }
 
 /// Renders the round-trip times to the peers, highest first.
@@ -240,7 +240,7 @@ fn latencies(peers: &[PeerReport], forest: &str) -> Markup {
         .take(ROUTES_TOLD)
         .map(|(rtt, node)| format!("{} {}", short(node, forest), milliseconds(*rtt)))
         .collect();
-    html! { @if !told.is_empty() { "; there and back: " (told.join(", ")) } }
+    html! { @if !told.is_empty() { "; round-trip times: " (told.join(", ")) } }
 }
 
 fn milliseconds(rtt: f64) -> String {
@@ -252,7 +252,7 @@ fn place(n: usize, count: usize) -> (f64, f64) {
     if count < 2 {
         return MIDDLE;
     }
-    #[expect(clippy::cast_precision_loss, reason = "numbers of nodes")]
+    #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
     let angle = std::f64::consts::TAU * (n as f64 / count as f64 - 0.25);
     (MIDDLE.0 + AWAY.0 * angle.cos(), MIDDLE.1 + AWAY.1 * angle.sin())
 }
@@ -275,7 +275,7 @@ fn curve(minutes: &[u16]) -> Markup {
         minutes.iter().enumerate().map(|(n, load)| format!("{},{:.1}", begins + n, height(*load))).collect();
     html! {
         @if minutes.len() < 2 { "-" } @else {
-            svg .curve viewBox="0 0 60 16" role="img" aria-label={ "at most " (most) " % in " (minutes.len()) " minutes" } {
+            svg .curve viewBox="0 0 60 16" role="img" aria-label={ "CPU peaked at " (most) " % in the last " (minutes.len()) " minutes" } {
                 polyline points=(points.join(" ")) {}
             }
         }
@@ -293,7 +293,7 @@ fn word(status: Option<Status>) -> &'static str {
         Some(Status::Pass) => "pass",
         Some(Status::Warn) => "warn",
         Some(Status::Fail) => "fail",
-        None => "lost",
+        None => "unreachable",
     }
 }
 
@@ -336,11 +336,11 @@ mod tests {
         assert!(!page.contains("id=\"node-grove-node-1\" open"), "{page}");
         assert!(page.contains("class=\"route\""), "{page}");
         assert!(
-            page.contains("at most 130 % in 3 minutes") && page.contains("57,15.0 58,1.0 59,9.6"),
+            page.contains("CPU peaked at 130 % in the last 3 minutes") && page.contains("57,15.0 58,1.0 59,9.6"),
             "{page}"
         );
-        assert!(page.contains(">0.3 ms</text>") && page.contains("there and back: node-2 0.3 ms"), "{page}");
-        assert!(page.len() < 100_000 && !page.contains("http:"), "nothing is fetched from elsewhere");
+        assert!(page.contains(">0.3 ms</text>") && page.contains("round-trip times: node-2 0.3 ms"), "{page}");
+        assert!(page.len() < 100_000 && !page.contains("http:"), "the page should be small and self-contained");
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
             [("grove-node-1".to_owned(), Some(HealthReport { jetstream, founder: true, ..well() }))].into();
         let page = page(&nodes, &[]);
         assert!(page.contains("<span class=\"warn\">12 behind</span>"), "{page}");
-        assert!(page.find("none: it takes nothing in") < page.find("ORDERS"), "{page}");
+        assert!(page.find("none (cannot accept messages)") < page.find("ORDERS"), "{page}");
         assert!(page.contains("0 kB of 5.0 GB") && page.contains("(founder)"), "{page}");
     }
 

@@ -41,7 +41,7 @@ impl Audience {
     }
 }
 
-/// Returns the `/health` body for `audience`. `now` and `wall` are the same instant on the monotonic and wall clocks.
+/// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
 pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp) -> HealthReport {
     let checks = checks(snapshot, audience, now, wall);
@@ -91,7 +91,7 @@ fn notes(snapshot: &Snapshot) -> Vec<Note> {
     vec![Note { reason: Reason::RoutesInClear.into(), output }]
 }
 
-/// Redacts another node's full report for `audience`. An untrusted caller gets the generic description of each reason
+/// Redacts another node's full report for a caller. An untrusted caller gets the generic description of each reason
 /// code, because only the originating node knows which parts of its messages are public.
 #[must_use]
 pub fn passed_on(report: HealthReport, audience: Audience) -> HealthReport {
@@ -156,15 +156,15 @@ fn checks(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp
             check.status = Status::Warn;
             check.reason = Some(Reason::CertificateExpiring.into());
             check.output = format!(
-                "the certificate by which the others know this node's server is good for {left} days more; {}",
+                "this node's TLS certificate expires in {left} days; {}",
                 Reason::CertificateExpiring.remedy()
             );
         }
         if let Some(age) = age.filter(|age| *age > limit) {
             check.status = if name.is_fatal() { Status::Fail } else { check.status.max(Status::Warn) };
             check.reason = Some(Reason::Stale.into());
-            let said = if output.is_empty() { "all was well" } else { output };
-            check.output = format!("last looked at {} s ago; it said: {said}", age.as_secs());
+            let said = if output.is_empty() { "passed" } else { output };
+            check.output = format!("last checked {} s ago; previous result: {said}", age.as_secs());
         }
         check
     })

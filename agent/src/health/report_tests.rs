@@ -112,7 +112,7 @@ fn certificate_warning_starts_14_days_before_expiry() {
     };
     assert_eq!(peers(14).status, Status::Pass);
     let ill = peers(13);
-    assert!(ill.is(Reason::CertificateExpiring) && ill.output.contains("13 days more"), "{ill:?}");
+    assert!(ill.is(Reason::CertificateExpiring) && ill.output.contains("expires in 13 days"), "{ill:?}");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");
     let fault = fault.advise("delete something below /mnt/forest");
     snapshot.findings[CheckName::RegistryEntry] = Finding::of(Status::Warn, &fault, Observed::Nothing, now);
-    let fault = Fault::new(Reason::PeerUnreachable, "cannot be reached: grove-node-2").open();
+    let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").open();
     snapshot.findings[CheckName::PeersReachable] = Finding::of(Status::Warn, &fault, Observed::Nothing, now);
     let all = report(&snapshot, Audience::Trusted, now, wall());
     let text = serde_json::to_string(&all).unwrap();
@@ -163,8 +163,8 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
         assert!(secrets.iter().all(|secret| !text.contains(secret)), "{text}");
     }
     let told = report(&snapshot, Audience::Stranger, now, wall());
-    assert!(told.checks[CheckName::PeersReachable].output.contains("grove-node-2"), "nodes may be named");
-    assert!(told.checks[CheckName::RegistryEntry].output.contains("free space"), "what to do is said");
+    assert!(told.checks[CheckName::PeersReachable].output.contains("grove-node-2"), "node names should be public");
+    assert!(told.checks[CheckName::RegistryEntry].output.contains("free up space"), "the remedy should be public");
 }
 
 #[test]
@@ -189,19 +189,19 @@ fn warning_includes_the_remedy() {
     assert_eq!(report.status, Status::Warn);
     let check = &report.checks[CheckName::RegistryEntry];
     assert!(check.is(Reason::RegistryFull));
-    assert!(check.output.contains("/mnt/forest/registry.json") && check.output.contains("free space"));
+    assert!(check.output.contains("/mnt/forest/registry.json") && check.output.contains("free up space"));
 }
 
 #[test]
 fn untrusted_callers_get_the_public_message_of_a_fault() {
     let now = Instant::now();
     let mut snapshot = snapshot(now);
-    let fault = Fault::new(Reason::EngineExited, "it ended; it said \"hunter2\"").withhold("it ended");
+    let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"").withhold("engine exited");
     snapshot.findings[CheckName::EngineProcess] = Finding::of(Status::Fail, &fault, Observed::Nothing, now);
     let output =
         |audience| report(&snapshot, audience, now, wall()).checks[CheckName::EngineProcess].output.clone();
     assert!(output(Audience::Trusted).contains("hunter2"));
-    assert_eq!(output(Audience::Stranger), format!("it ended; {}", Reason::EngineExited.remedy()));
+    assert_eq!(output(Audience::Stranger), format!("engine exited; {}", Reason::EngineExited.remedy()));
 }
 
 #[test]

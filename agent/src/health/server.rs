@@ -87,7 +87,7 @@ impl Server {
 
     pub async fn stopped(self) {
         if let Err(err) = self.task.await {
-            tracing::warn!("the health server ended badly: {err}");
+            tracing::warn!(%err, "the health server task failed");
         }
     }
 }
@@ -102,10 +102,10 @@ async fn serve(address: SocketAddr, app: Router, tls: Tls) {
     loop {
         match listen(address) {
             Ok(listener) => {
-                tracing::info!("health is served on http://{address}/health");
+                tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
                 match accept(listener, app, tls, Limits::of_process()).await {}
             }
-            Err(err) => tracing::warn!("failed to listen on {address} for /health: {err}; trying again"),
+            Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
         }
         tokio::time::sleep(pauses.next().unwrap_or(Duration::from_secs(30))).await;
     }
@@ -274,7 +274,7 @@ async fn whole_forest(
             json!({"node_id": node, "health": report})
         })
         .collect();
-    Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "silent": silent}))
+    Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": silent}))
 }
 
 /// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
@@ -302,7 +302,7 @@ fn follow(snapshots: Snapshots, caller: IpAddr) -> Sse<impl Stream<Item = Result
         Some((stream::iter(news.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
     });
     // Start the response immediately, or the request would time out.
-    let begins = stream::iter([Ok(sse::Event::default().comment("each change as it comes"))]);
+    let begins = stream::iter([Ok(sse::Event::default().comment("streaming new events"))]);
     Sse::new(begins.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SIGN_OF_LIFE))
 }
 
@@ -315,7 +315,8 @@ fn told_to(audience: Audience, mut events: Vec<EventRecord>) -> Vec<EventRecord>
 
 async fn unknown(request: Request) -> Response {
     let message = format!(
-        "no {}; there are / for a browser, /health, /livez, /readyz, /events, /forest and /metrics",
+        "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest and \
+         /metrics",
         request.uri().path()
     );
     (StatusCode::NOT_FOUND, Json(json!({"error": {"reason": "not_found", "message": message}})))

@@ -42,7 +42,7 @@ impl Tls {
         }
         let text: Secret = fs::read_to_string(&self.file).ok()?.into();
         let made = acceptor(text.expose());
-        let made = made.inspect_err(|err| tracing::warn!("/health is served in clear alone: {err}")).ok()?;
+        let made = made.inspect_err(|err| tracing::warn!(%err, "failed to load the certificate; the health port serves only plain HTTP")).ok()?;
         *known = Some((identity, made.clone()));
         Some(made)
     }

@@ -71,7 +71,8 @@ impl Api {
 
     /// Sends the request that performs one evacuation step on `stream`.
     ///
-    /// `goes` is the server being evacuated. `before` is the stream's configuration from before the move.
+    /// `leaving_node` is the server being evacuated. `original_config` is the stream's configuration from before the
+    /// move.
     pub async fn order(
         &self,
         stream: &Stream,

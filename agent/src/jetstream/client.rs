@@ -27,7 +27,7 @@ const PROPAGATION: (Duration, Duration) = (Duration::from_secs(10), Duration::fr
 /// Minimum interval between reconnects of a [`Link`] after timeouts, because every request times out while there is no
 /// leader.
 const ANEW: Duration = Duration::from_secs(10);
-const NO_RESPONDERS: &str = "nobody listens there (no responders)";
+const NO_RESPONDERS: &str = "no responders";
 
 /// The reason that a request got no response.
 enum Silence {
@@ -55,15 +55,15 @@ pub struct RoundTrip {
 }
 
 impl Api {
-    /// Connects without credentials to the client port at `at`.
+    /// Connects without credentials to the client port at `addr`.
     pub async fn connect(at: SocketAddr, deadline: Duration) -> Result<Self, Unanswered> {
         Self::connect_as(at, None, deadline).await
     }
 
-    /// Connects to the client port at `at`, authenticating as `user` if one is given.
+    /// Connects to the client port at `addr`, authenticating as `user` if one is given.
     ///
     /// # Errors
-    /// Fails if the server cannot be reached within `deadline` or rejects the credentials.
+    /// Fails if the server cannot be reached within `request_timeout` or rejects the credentials.
     pub async fn connect_as(
         at: SocketAddr,
         user: Option<&Credentials>,
@@ -94,7 +94,7 @@ impl Api {
         match timeout(deadline, options.connect(format!("nats://{at}"))).await {
             Ok(Ok(client)) => Ok(Self { client, at, _owners: owners, met_silence: Arc::default() }),
             Ok(Err(err)) => Err(unconnected(at, chain(&err))),
-            Err(_) => Err(unconnected(at, format!("no answer within {deadline:?}"))),
+            Err(_) => Err(unconnected(at, format!("no response within {deadline:?}"))),
         }
     }
 
@@ -106,10 +106,10 @@ impl Api {
     /// Measures a round trip by sending a message to this client through the server.
     ///
     /// # Errors
-    /// Fails if the message does not come back within `deadline`.
+    /// Fails if the message does not come back within `request_timeout`.
     pub async fn round_trip(&self, deadline: Duration) -> Result<RoundTrip, Unanswered> {
         let trip = timeout(deadline, echo(&self.client)).await;
-        let rtt = trip.unwrap_or_else(|_| Err(format!("no answer within {deadline:?}")));
+        let rtt = trip.unwrap_or_else(|_| Err(format!("no response within {deadline:?}")));
         let failed = |why| Unanswered { what: format!("round trip through nats://{}", self.at), why };
         Ok(RoundTrip { rtt: rtt.map_err(failed)?, server_name: self.client.server_info().server_name })
     }
@@ -125,7 +125,7 @@ impl Api {
         let reply = self.answer(subject, payload, deadline).await?;
         match reply.get("error").filter(|error| !error.is_null()) {
             Some(error) => {
-                let why = error.get("description").and_then(Value::as_str).unwrap_or("refused");
+                let why = error.get("description").and_then(Value::as_str).unwrap_or("request rejected");
                 Err(self.unanswered(subject, why.to_owned()))
             }
             None => Ok(reply),
@@ -160,11 +160,11 @@ impl Api {
     ) -> Result<Value, Unanswered> {
         self.exchange(subject, payload, deadline).await?.map_err(|silence| match silence {
             Silence::NoResponders => self.unanswered(subject, NO_RESPONDERS.to_owned()),
-            Silence::TimedOut => self.unanswered(subject, format!("nobody answered within {deadline:?}")),
+            Silence::TimedOut => self.unanswered(subject, format!("no response within {deadline:?}")),
         })
     }
 
-    /// Sends a request and returns the response, or `None` if there are no responders or `deadline` passes.
+    /// Sends a request and returns the response, or `None` if there are no responders or `request_timeout` passes.
     ///
     /// # Errors
     /// Fails if the connection fails or the response is not valid JSON.
@@ -204,7 +204,7 @@ impl Api {
 
     /// Builds the error for a failed request to `subject`.
     pub fn unanswered(&self, subject: &str, why: String) -> Unanswered {
-        Unanswered { what: format!("{subject} at nats://{}", self.at), why }
+        Unanswered { what: format!("request {subject} to nats://{}", self.at), why }
     }
 }
 
@@ -224,7 +224,7 @@ impl Link {
         self.known.take_if(|(_, known, _)| known.as_ref() != Some(user));
     }
 
-    /// Returns a connection to the server at `at`, authenticated as `user` if one is given.
+    /// Returns a connection to the server at `addr`, authenticated as `user` if one is given.
     pub async fn to(
         &mut self,
         at: SocketAddr,
@@ -256,7 +256,7 @@ impl Link {
 }
 
 fn unconnected(at: SocketAddr, why: String) -> Unanswered {
-    Unanswered { what: format!("connecting to nats://{at}"), why }
+    Unanswered { what: format!("failed to connect to nats://{at}"), why }
 }
 
 /// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's
@@ -269,6 +269,6 @@ async fn echo(client: &Client) -> Result<Duration, String> {
     client.flush().await.map_err(|err| chain(&err))?;
     match replies.next().await {
         Some(_) => Ok(begun.elapsed()),
-        None => Err("the subscription ended".to_owned()),
+        None => Err("the subscription closed before the message arrived".to_owned()),
     }
 }

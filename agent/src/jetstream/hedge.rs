@@ -11,7 +11,7 @@ use tokio::time::timeout;
 /// Delay before the second attempt. It doubles for each further attempt.
 const FIRST: Duration = Duration::from_millis(150);
 
-/// Calls `ask` repeatedly and returns the first result. `ask` has its own timeout, so the first call limits the total
+/// Calls `send` repeatedly and returns the first result. `send` has its own timeout, so the first call limits the total
 /// time.
 pub async fn hedged<F: Future>(ask: impl Fn() -> F) -> F::Output {
     let (mut asked, mut pause) = (FuturesUnordered::new(), FIRST);
@@ -32,7 +32,8 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(2);
 
-    /// Simulates a server that drops requests for `dropped`. Returns whether a response arrived, and the elapsed time.
+    /// Simulates a server that drops requests for `drop_period`. Returns whether a response arrived, and the elapsed
+    /// time.
     async fn asked(dropped: Duration) -> (bool, Duration) {
         let begun = Instant::now();
         let ask = || async {

@@ -94,7 +94,7 @@ mod tests {
         assert_eq!((told.leaderless, told.behind), (1, 1));
         let copy = CopyReport { node_id: "n3".to_owned(), current: false, lag: 7 };
         assert_eq!(told.details[3].copies[1], copy);
-        assert_eq!(told.details[4].copies[0].node_id, "n1", "its leader tells of the others");
+        assert_eq!(told.details[4].copies[0].node_id, "n1", "only the stream leader reports the other replicas");
     }
 
     #[test]

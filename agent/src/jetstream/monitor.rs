@@ -291,7 +291,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Creates a client that uses `deadline` as the timeout for each request.
+    /// Creates a client that uses `request_timeout` as the timeout for each request.
     pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
         install_crypto();
         let http = Client::builder()
@@ -309,12 +309,12 @@ impl Monitor {
         self.deadline
     }
 
-    /// Fetches `/varz` from the server at `at`.
+    /// Fetches `/varz` from the server at `addr`.
     pub async fn varz(&self, at: SocketAddr) -> Result<Varz, Unanswered> {
         self.get(at, "/varz").await
     }
 
-    /// Fetches `/healthz` from the server at `at`, checking only the server itself and that JetStream is enabled. The
+    /// Fetches `/healthz` from the server at `addr`, checking only the server itself and that JetStream is enabled. The
     /// body is parsed regardless of the HTTP status, because it describes the error.
     pub async fn healthz(&self, at: SocketAddr) -> Result<Healthz, Unanswered> {
         self.verdict(at, "/healthz?js-enabled-only=true").await
@@ -330,7 +330,7 @@ impl Monitor {
         self.get(at, path).await
     }
 
-    /// Checks that the server at `at` has applied everything that the meta group committed while the server was down.
+    /// Checks that the server at `addr` has applied everything that the meta group committed while the server was down.
     ///
     /// # Errors
     /// Fails if the server has not caught up yet or does not respond.
@@ -341,17 +341,17 @@ impl Monitor {
         if told.status == "ok" { Ok(()) } else { Err(Unanswered { what: what(), why: told.error }) }
     }
 
-    /// Fetches `/jsz` from the server at `at`.
+    /// Fetches `/jsz` from the server at `addr`.
     pub async fn jsz(&self, at: SocketAddr) -> Result<Jsz, Unanswered> {
         self.get(at, "/jsz").await
     }
 
-    /// Returns the streams that the server at `at` has a replica of.
+    /// Returns the streams that the server at `addr` has a replica of.
     pub async fn streams(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
         self.held(at, STREAMS).await
     }
 
-    /// Returns the streams on the server at `at` without their configured replica counts, which makes the request
+    /// Returns the streams on the server at `addr` without their configured replica counts, which makes the request
     /// cheaper.
     pub async fn holdings(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
         self.held(at, HELD).await
@@ -375,19 +375,19 @@ impl Monitor {
         Ok(streams.collect())
     }
 
-    /// Fetches `/routez` from the server at `at`.
+    /// Fetches `/routez` from the server at `addr`.
     pub async fn routez(&self, at: SocketAddr) -> Result<Routez, Unanswered> {
         self.get(at, ROUTES).await
     }
 
-    /// Checks that NimsForest's own `/health` endpoint at `at` returns a success status.
+    /// Checks that NimsForest's own `/health` endpoint at `addr` returns a success status.
     pub async fn health(&self, at: SocketAddr) -> Result<(), Unanswered> {
         let url = format!("http://{}/health", dialable(at));
         let answer = self.read(&url, MAX_ANSWER).await;
         let well =
             answer.and_then(
                 |(status, _)| {
-                    if status.is_success() { Ok(()) } else { Err(format!("answers {status}")) }
+                    if status.is_success() { Ok(()) } else { Err(format!("HTTP status {status}")) }
                 },
             );
         well.map_err(|why| Unanswered { what: url, why })
@@ -399,8 +399,8 @@ impl Monitor {
         let answer = self.read(&url, most).await;
         let parsed = answer.and_then(|(status, body)| {
             serde_json::from_slice(&body).map_err(|err| match status {
-                StatusCode::OK => format!("answers, but not as a nats-server does: {err}"),
-                status => format!("answers {status}"),
+                StatusCode::OK => format!("not a valid nats-server response: {err}"),
+                status => format!("HTTP status {status}"),
             })
         });
         parsed.map_err(|why| Unanswered { what: url, why })
@@ -409,7 +409,7 @@ impl Monitor {
     async fn read(&self, url: &str, most: usize) -> Result<(StatusCode, Vec<u8>), String> {
         let say = |err: reqwest::Error| {
             if err.is_timeout() {
-                format!("no answer within {} ms", self.deadline.as_millis())
+                format!("no response within {} ms", self.deadline.as_millis())
             } else {
                 innermost(&err.without_url())
             }
@@ -419,7 +419,7 @@ impl Monitor {
         while let Some(chunk) = response.chunk().await.map_err(say)? {
             body.extend_from_slice(&chunk);
             if body.len() > most {
-                return Err(format!("answers more than {} KiB", most >> 10));
+                return Err(format!("response exceeds {} KiB", most >> 10));
             }
         }
         Ok((response.status(), body))

@@ -34,7 +34,7 @@ impl Default for Remover {
 }
 
 impl Remover {
-    /// Creates a remover that treats a leader as stuck once it has refused for `patience`.
+    /// Creates a remover that treats a leader as stuck once it has refused for `stuck_timeout`.
     #[must_use]
     pub fn new(patience: Duration) -> Self {
         Self { patience, refusing: Arc::default() }
@@ -44,8 +44,8 @@ impl Remover {
     /// just checked that the removal is safe.
     ///
     /// # Errors
-    /// Fails if the leader refuses or does not respond within `deadline`. It also fails after making a stuck leader
-    /// step down, because `name` may become the next leader.
+    /// Fails if the leader refuses or does not respond within `request_timeout`. It also fails after making a stuck
+    /// leader step down, because `name` may become the next leader.
     pub async fn remove(
         &self,
         api: &Api,
@@ -62,8 +62,8 @@ impl Remover {
         match done {
             Err(err) if is_stuck => {
                 let why = match sys::step_down(api, deadline).await {
-                    Ok(()) => format!("{}; {leader} goes on saying so, and lets another lead", err.why),
-                    Err(failed) => format!("{}; {leader} was told to let another lead: {failed}", err.why),
+                    Ok(()) => format!("{}; made the stuck meta leader {leader} step down", err.why),
+                    Err(failed) => format!("{}; stuck meta leader {leader} did not step down: {failed}", err.why),
                 };
                 Err(Unanswered { why, ..err })
             }
@@ -77,8 +77,8 @@ impl Remover {
 struct Refusing(Option<(String, Instant)>);
 
 impl Refusing {
-    /// Records an attempt and returns whether the leader is stuck, which resets the timer. `refuser` is the leader that
-    /// refused because of a pending membership change, if any. Pure.
+    /// Records an attempt and returns whether the leader is stuck, which resets the timer. `refusing_leader` is the
+    /// leader that refused because of a pending membership change, if any. Pure.
     fn is_stuck(&mut self, refuser: Option<&str>, now: Instant, patience: Duration) -> bool {
         match (self.0.take(), refuser) {
             (Some((before, since)), Some(leader))

@@ -32,7 +32,7 @@ pub struct Signs {
 }
 
 /// Probes the monitoring port and, if known, the client port, and returns the better status. Takes at most twice
-/// `deadline`.
+/// `request_timeout`.
 pub async fn listen(monitor: SocketAddr, client: Option<SocketAddr>, deadline: Duration) -> Sound {
     let client = async {
         match client {
@@ -45,7 +45,7 @@ pub async fn listen(monitor: SocketAddr, client: Option<SocketAddr>, deadline: D
     monitor.max(client)
 }
 
-/// Probes the client port at `at`, where the server sends its greeting without being asked.
+/// Probes the client port at `addr`, where the server sends its greeting without being asked.
 pub async fn greeting(at: SocketAddr, deadline: Duration) -> Sound {
     hear(at, "", deadline).await
 }

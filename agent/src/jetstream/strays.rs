@@ -64,7 +64,7 @@ pub async fn on(api: &Api, name: &str, deadline: Duration) -> Result<Vec<Stray>,
     Ok(found)
 }
 
-/// Moves `stray` off the server `witness` using an anonymous client, and returns a description of what was done.
+/// Moves `replica` off the server `witness` using an anonymous client, and returns a description of what was done.
 /// `nodes` are the members of the meta group other than the witness.
 ///
 /// # Errors
@@ -79,7 +79,7 @@ pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) ->
         )
     };
     if account != ANONYMOUS {
-        return Err(fault(format!("it is of the account {account}, whose users alone can move it")));
+        return Err(fault(format!("only a user of its account {account} can move it")));
     }
     let until = Instant::now() + SETTLE;
     let (mut before, mut refused, mut said) = (None, false, Vec::new());
@@ -89,8 +89,8 @@ pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) ->
             Ok(Some(found)) => {
                 let due = due(&found, witness, nodes, before.is_some(), refused);
                 if due == Order::Settled {
-                    let how = if said.is_empty() { "it was gone".to_owned() } else { said.join(", ") };
-                    return Ok(format!("stream {stream} is off the witness: {how}"));
+                    let how = if said.is_empty() { "no change was needed".to_owned() } else { said.join(", ") };
+                    return Ok(format!("moved stream {stream} off the witness: {how}"));
                 }
                 if matches!(due, Order::Join(_)) {
                     before.get_or_insert(found.config.clone());
@@ -107,15 +107,15 @@ pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) ->
             Err(err) => Err(err),
         };
         if Instant::now() >= until {
-            let why = asked.err().map_or("it does not come off it in time".to_owned(), |err| err.to_string());
+            let why = asked.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
             return Err(fault(why));
         }
         sleep(LOOK).await;
     }
 }
 
-/// Returns the next step to move `stream` off the witness. `joined` means that its only replica was on the witness and
-/// it has been scaled up for the move.
+/// Returns the next step to move `stream` off the witness. `scaled_up` means that its only replica was on the witness
+/// and it has been scaled up for the move.
 fn due(stream: &Stream, witness: &str, nodes: &[String], joined: bool, refused: bool) -> Order {
     let count = nodes.len().max(1);
     let stay = Stay { goes: witness, count, current: nodes, pinned: joined, refused, turn: 0 };
@@ -124,12 +124,12 @@ fn due(stream: &Stream, witness: &str, nodes: &[String], joined: bool, refused: 
 
 fn words(stream: &Stream, order: &Order) -> Option<String> {
     match order {
-        Order::StepDown | Order::Lead(_) => Some("a real node leads it".to_owned()),
-        Order::GiveUp => Some("another node took the witness's place".to_owned()),
+        Order::StepDown | Order::Lead(_) => Some("transferred leadership to a node".to_owned()),
+        Order::GiveUp => Some("peer-removed the witness from the stream".to_owned()),
         Order::Lower(count) | Order::Join(count) => {
-            Some(format!("num_replicas {} became {count}", stream.replicas))
+            Some(format!("changed num_replicas from {} to {count}", stream.replicas))
         }
-        Order::Unpin => Some("it has as many replicas as before".to_owned()),
+        Order::Unpin => Some("restored the original replica count".to_owned()),
         Order::Settled | Order::Wait | Order::Pin(_) => None,
     }
 }

@@ -46,8 +46,8 @@ impl Group {
         Some(Self { leader: meta.leader.clone(), members: std::iter::once(leader).chain(others).collect() })
     }
 
-    /// Fills in member names from `known`. The leader reports a voter only by its peer id if it has had no contact with
-    /// that voter since it started.
+    /// Fills in member names from `known_names`. The leader reports a voter only by its peer id if it has had no
+    /// contact with that voter since it started.
     pub fn named(mut self, known: &BTreeSet<String>) -> Self {
         for member in self.members.iter_mut().filter(|member| !known.contains(&member.name)) {
             if let Some(name) = known.iter().find(|name| member.name.contains(&peer_id(name))) {
@@ -101,7 +101,7 @@ pub struct Told {
 pub async fn told(api: &Api, name: &str, deadline: Duration) -> Result<Told, Unanswered> {
     let subject = "$SYS.REQ.SERVER.PING";
     let question = json!({"server_name": name}).to_string();
-    let failed = |why: String| api.unanswered(&format!("{subject} of {name}"), why);
+    let failed = |why: String| api.unanswered(&format!("{subject} for server {name}"), why);
     let mut reply = api.answer(subject, question.into(), deadline).await.map_err(|err| failed(err.why))?;
     let server = reply.get_mut("server").map(Value::take).unwrap_or_default();
     serde_json::from_value(server).map_err(|err| failed(err.to_string()))

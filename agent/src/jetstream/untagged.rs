@@ -64,7 +64,7 @@ mod tests {
             order(stream, stay)
         };
         assert_eq!(next(&stream("n1", &[]), false), Order::Join(2));
-        assert_eq!(next(&stream("n1", &[("w-n2-2", true)]), true), Order::Join(3), "a witness is no place");
+        assert_eq!(next(&stream("n1", &[("w-n2-2", true)]), true), Order::Join(3), "a witness is not a valid target");
         assert_eq!(next(&stream("n1", &[("n2", false)]), true), Order::Wait);
         assert_eq!(next(&stream("n1", &[("n2", true)]), true), Order::Lead("n2".to_owned()));
         assert_eq!(next(&stream("n2", &[("n1", true)]), true), Order::Unpin);

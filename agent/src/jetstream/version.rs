@@ -5,7 +5,8 @@ use forest_core::version::{MIN_SUPPORTED, Version};
 /// First version in which a restarted server does not acknowledge messages that are then lost.
 const KEEPS: Version = Version::new(2, 15, 0);
 
-/// Returns whether a server of this version must catch up with its peers before it accepts clients. See `cluster::door`.
+/// Returns whether a server of this version must catch up with its peers before it accepts clients.
+/// See `cluster::client_gate`.
 pub fn needs_door(version: Version) -> bool {
     (MIN_SUPPORTED..KEEPS).contains(&version)
 }

@@ -61,7 +61,7 @@ impl Flaw {
 pub fn best(network: &Network) -> Result<Choice, Unfit> {
     let judged = network.addresses.iter().filter_map(|assigned| judge(network, assigned).ok());
     let rank = judged.min().ok_or_else(|| Unfit(told(network, None)))?;
-    let worn = if rank.worn { ", for want of a better one" } else { "" };
+    let worn = if rank.worn { ", as a last resort" } else { "" };
     let why = format!("{} on {}{worn}", rank.class.as_str(), rank.place.as_str());
     Ok(Choice { address: rank.address, why: explained(network, rank.address, &why) })
 }
@@ -73,7 +73,7 @@ pub struct Unfit(String);
 
 impl fmt::Display for Unfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_empty() { "no addresses at all" } else { &self.0 })
+        f.write_str(if self.0.is_empty() { "none (the host has no addresses)" } else { &self.0 })
     }
 }
 
@@ -84,13 +84,13 @@ pub(super) fn judge(network: &Network, assigned: &Assigned) -> Result<Rank, Flaw
     if class >= Class::LinkLocal {
         return Err(Flaw::Lasting(class.as_str()));
     }
-    let link = network.link(assigned.link).ok_or(Flaw::Passing("its interface is gone"))?;
+    let link = network.link(assigned.link).ok_or(Flaw::Passing("interface no longer exists"))?;
     if !link.up {
-        return Err(Flaw::Passing("its interface is down"));
+        return Err(Flaw::Passing("interface is down"));
     }
     let place = place(network, assigned, link)?;
     match assigned {
-        Assigned { duplicate: true, .. } => Err(Flaw::Lasting("another machine has it")),
+        Assigned { duplicate: true, .. } => Err(Flaw::Lasting("duplicate address")),
         Assigned { temporary: true, .. } => Err(Flaw::Lasting("temporary")),
         Assigned { tentative: true, .. } if !link.carrier => Err(Flaw::Passing("no carrier")),
         Assigned { tentative: true, .. } => Err(Flaw::Unchecked),
@@ -98,12 +98,12 @@ pub(super) fn judge(network: &Network, assigned: &Assigned) -> Result<Rank, Flaw
     }
 }
 
-/// Formats the selected address with its interface, the reason `why`, and the addresses that were not selected.
+/// Formats the selected address with its interface, the reason `rationale`, and the addresses that were not selected.
 pub(super) fn explained(network: &Network, address: Address, why: &str) -> String {
     let interface = network.assigned(address).and_then(|assigned| network.link(assigned.link));
-    let at = interface.map(|link| format!(" of {}", link.name)).unwrap_or_default();
+    let at = interface.map(|link| format!(" on {}", link.name)).unwrap_or_default();
     let others = told(network, Some(address));
-    let others = if others.is_empty() { others } else { format!("; not taken: {others}") };
+    let others = if others.is_empty() { others } else { format!("; not selected: {others}") };
     format!("{address}{at}: {why}{others}")
 }
 
@@ -121,7 +121,7 @@ fn told(network: &Network, taken: Option<Address>) -> String {
             Ok(rank) if rank.worn => " (no carrier)".to_owned(),
             Ok(_) => String::new(),
         };
-        format!("{} of {}{flaw}", assigned.address, link.map_or("?", |link| &link.name))
+        format!("{} on {}{flaw}", assigned.address, link.map_or("?", |link| &link.name))
     };
     let mut words: Vec<_> = others.iter().take(MOST_TOLD).map(word).collect();
     let more = others.len() - words.len();

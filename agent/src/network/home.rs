@@ -49,7 +49,7 @@ impl Home {
         *self = Self { patience: self.patience, ..Self::at(address) };
     }
 
-    /// Returns the address that the node should advertise at `now`. While the host is `starting` and the node has no
+    /// Returns the address that the node should advertise at `now`. While the host is `is_booting` and the node has no
     /// previous address, the choice is provisional, so a better address that appears later replaces it.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Home {
         match standing(network, home) {
             Standing::Stands => {
                 self.is_now(Some(home));
-                Ok(kept(network, home, "in use, and kept while it stands"))
+                Ok(kept(network, home, "already in use and still valid"))
             }
             Standing::Wrong => {
                 self.is_now(None);
@@ -76,7 +76,7 @@ impl Home {
     fn without(&mut self, home: Address, network: &Network, now: Instant) -> Result<Choice, Unfit> {
         let away = now.saturating_duration_since(*self.missed.get_or_insert(now));
         if away < self.patience {
-            return Ok(kept(network, home, "in use; it went away, and is waited for"));
+            return Ok(kept(network, home, "in use but currently unavailable; waiting for it to return"));
         }
         if let Some(stand_in) = self.stand_in
             && matches!(standing(network, stand_in), Standing::Stands)
@@ -84,7 +84,7 @@ impl Home {
             if away >= FORGOTTEN {
                 self.is_now(Some(stand_in));
             }
-            return Ok(kept(network, stand_in, &format!("in use, in the place of {home}, which went away")));
+            return Ok(kept(network, stand_in, &format!("in use as a fallback because {home} is unavailable")));
         }
         let choice = best(network)?;
         self.stand_in = Some(choice.address);

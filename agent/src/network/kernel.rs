@@ -87,7 +87,7 @@ impl Kernel {
         Ok(self.ask(kind, NLM_F_DUMP, request)?.0)
     }
 
-    /// Returns the route that a packet to `there` would take, or `None` if there is none.
+    /// Returns the route that a packet to `destination` would take, or `None` if there is none.
     fn way(&mut self, there: IpAddr) -> Option<Way> {
         let (family, octets) = match there {
             IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
@@ -115,7 +115,7 @@ impl Kernel {
             let receive = || rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
             let (_, length) = retry_on_intr(receive)?;
             let answer = self.buffer.get(..length);
-            let mut rest = answer.ok_or_else(|| io::Error::other("an answer of netlink is too long"))?;
+            let mut rest = answer.ok_or_else(|| io::Error::other("netlink response exceeds the receive buffer"))?;
             while !rest.is_empty() {
                 let message = NetlinkBuffer::new(rest).map_err(io::Error::other)?;
                 let end = usize::try_from(message.length()).map_err(io::Error::other)?.next_multiple_of(4);
@@ -217,7 +217,7 @@ fn way(message: &[u8]) -> Option<Way> {
     Some(Way { link: link?, source: Address::try_from(source?).ok()? })
 }
 
-/// Reads a native-endian `u32` at offset `at`.
+/// Reads a native-endian `u32` at offset `offset`.
 fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
@@ -252,6 +252,6 @@ mod tests {
         let families = unit.lines().find_map(|line| line.strip_prefix("RestrictAddressFamilies="));
         let allowed =
             families.is_none_or(|families| families.split(' ').any(|family| family == "AF_NETLINK"));
-        assert!(allowed, "without it `address: auto` finds nothing: {families:?}");
+        assert!(allowed, "`address: auto` requires AF_NETLINK: {families:?}");
     }
 }

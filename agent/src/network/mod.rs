@@ -1,9 +1,9 @@
 //! Discovers the host's interfaces and addresses, and selects the address that the node advertises to its peers.
 //!
 //! ```text
-//! kernel (netlink) ──► Network ──► nature: classifies each interface
-//!                                    └──► choice: selects the best address ──► home: keeps it while it exists
-//!                                    └──► senders: lists the possible source addresses of packets to peers
+//! netlink ──► HostNetwork ───────► interface_kind: classifies each interface
+//!                                    └──► select: selects the best address ──► sticky: keeps it while it exists
+//!                                    └──► source_addresses: lists the possible source addresses of packets to peers
 //! ```
 //!
 //! Only [`kernel`] queries the system. The other modules are pure.

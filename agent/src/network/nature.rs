@@ -21,10 +21,10 @@ pub(super) enum Place {
 impl Place {
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Self::Uplink => "the interface of the default route",
-            Self::Network => "an interface with a network behind it",
-            Self::Pair => "one end of a pair of interfaces",
-            Self::Tunnel => "a tunnel that is the way out",
+            Self::Uplink => "the default route's interface",
+            Self::Network => "a network interface without the default route",
+            Self::Pair => "one end of a veth pair",
+            Self::Tunnel => "a tunnel that carries the default route",
         }
     }
 }
@@ -47,7 +47,7 @@ pub(super) fn place(network: &Network, assigned: &Assigned, link: &Link) -> Resu
     let is_uplink = ways.any(|way| own_family(&way));
     match nature(network, link) {
         Nature::Tunnel if is_way_out => Ok(Place::Tunnel),
-        Nature::Tunnel => Err(Flaw::Narrow("a tunnel or an overlay")),
+        Nature::Tunnel => Err(Flaw::Narrow("tunnel or overlay")),
         _ if is_uplink => Ok(Place::Uplink),
         Nature::Real => Ok(Place::Network),
         // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
@@ -67,14 +67,14 @@ fn nature(network: &Network, link: &Link) -> Nature {
         _ if link.loopback => Nature::Inner("loopback"),
         _ if is_real(link) => Nature::Real,
         Some("veth" | "netkit") if link.peer.is_some_and(|peer| network.link(peer).is_some()) => {
-            Nature::Inner("a pair of interfaces within this host")
+            Nature::Inner("host-internal veth pair")
         }
         Some("veth" | "netkit") => Nature::Pair,
         Some("bridge" | "openvswitch") => {
             let mut ports = network.links.iter().filter(|port| port.master == Some(link.index));
-            if ports.any(is_real) { Nature::Real } else { Nature::Inner("a bridge within this host") }
+            if ports.any(is_real) { Nature::Real } else { Nature::Inner("host-internal bridge") }
         }
-        Some("dummy" | "ifb" | "nlmon" | "vrf") => Nature::Inner("no interface to others"),
+        Some("dummy" | "ifb" | "nlmon" | "vrf") => Nature::Inner("host-internal virtual interface"),
         _ => Nature::Tunnel,
     }
 }

@@ -8,8 +8,8 @@ use forest_core::address::{Address, Class};
 use super::nature::place;
 use super::{Assigned, Network};
 
-/// Returns every source address that a node with address `own` may use, most important first. The result may include
-/// `own`.
+/// Returns every source address that a node with address `own_address` may use, most important first. The result may include
+/// `own_address`.
 pub fn senders(network: &Network, own: Address) -> Vec<Address> {
     if own.class() >= Class::LinkLocal {
         // The peers are on this host or on the same link.

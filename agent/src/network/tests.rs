@@ -83,32 +83,32 @@ fn best_address_is_selected_on_typical_hosts() {
             &["eno1 master=vmbr0", "vmbr0 bridge uplink=203.0.113.7 203.0.113.7", "vmbr1 bridge fd00::1"],
         ),
         (
-            "a bridge with a cable, and no default route",
+            "a bridge with a physical port and no default route",
             "10.0.0.7",
             &["eno1 master=vmbr0", "vmbr0 bridge 10.0.0.7"],
         ),
         (
-            "a private network alone",
+            "a private network only",
             "10.0.0.2",
             &[lo, "enp7s0 10.0.0.2", "docker0 bridge unplugged 172.17.0.1"],
         ),
-        ("IPv6 alone", "2001:db8::1", &["eth0 uplink=2001:db8::1 2001:db8::1", "enp7s0 10.0.0.2"]),
+        ("IPv6 only", "2001:db8::1", &["eth0 uplink=2001:db8::1 2001:db8::1", "enp7s0 10.0.0.2"]),
         ("both families", "2001:db8::1", &["eth0 uplink=192.0.2.1 uplink=2001:db8::1 192.0.2.1 2001:db8::1"]),
-        ("IPv6 that leads nowhere", "192.0.2.1", &["eth0 uplink=192.0.2.1 192.0.2.1", "eth1 2001:db8::1"]),
+        ("IPv6 without a default route", "192.0.2.1", &["eth0 uplink=192.0.2.1 192.0.2.1", "eth1 2001:db8::1"]),
         (
             "an emulator's user network",
             "10.0.2.15",
             &["eth0 uplink=fec0::15 uplink=10.0.2.15 fec0::15 10.0.2.15"],
         ),
         ("a container", "172.17.0.2", &[lo, "eth0 veth uplink=172.17.0.2 172.17.0.2"]),
-        ("a container without a way out", "172.18.0.2", &[lo, "eth0 veth 172.18.0.2"]),
-        ("a container of an ordinary user", "10.0.2.100", &[lo, "tap0 tun uplink=10.0.2.100 10.0.2.100"]),
+        ("a container without a default route", "172.18.0.2", &[lo, "eth0 veth 172.18.0.2"]),
+        ("a rootless container", "10.0.2.100", &[lo, "tap0 tun uplink=10.0.2.100 10.0.2.100"]),
         (
-            "all through a tunnel",
+            "default route through a tunnel",
             "203.0.113.7",
             &["wg0 wireguard uplink=10.8.0.2 10.8.0.2", "eth0 203.0.113.7"],
         ),
-        ("dialled in", "203.0.113.7", &["ppp0 ppp uplink=203.0.113.7 203.0.113.7", "eth1 192.168.1.1"]),
+        ("a PPP uplink", "203.0.113.7", &["ppp0 ppp uplink=203.0.113.7 203.0.113.7", "eth1 192.168.1.1"]),
         (
             "interfaces without addresses",
             "203.0.113.7",
@@ -116,7 +116,7 @@ fn best_address_is_selected_on_typical_hosts() {
         ),
         ("an older address first", "2001:db8::9", &["eth0 uplink=2001:db8::1 2001:db8::9 2001:db8::1"]),
         (
-            "flawed ones",
+            "unusable addresses are skipped",
             "10.0.0.7",
             &[
                 "eth0 uplink=2001:db8::1 2001:db8::1!deprecated 2001:db8::2!temporary 2001:db8::3!tentative",
@@ -125,7 +125,7 @@ fn best_address_is_selected_on_typical_hosts() {
                 "eth3 10.0.0.7",
             ],
         ),
-        ("nothing better", "2001:db8::1", &["eth0 2001:db8::1!deprecated 2001:db8::2!temporary"]),
+        ("a deprecated address as a last resort", "2001:db8::1", &["eth0 2001:db8::1!deprecated 2001:db8::2!temporary"]),
     ] {
         assert_eq!(taken(lines).as_deref(), Some(due), "{what}");
     }
@@ -138,10 +138,10 @@ fn error_lists_every_rejected_address_when_none_is_usable() {
     let unfit = best(&network).unwrap_err().to_string();
     assert_eq!(
         unfit,
-        "127.0.0.1 of lo (of this host only), 172.17.0.1 of docker0 (a bridge within this host), \
-         fe80::1 of eth0 (of one link only), 2001:db8::1 of eth0 (tentative)"
+        "127.0.0.1 on lo (loopback), 172.17.0.1 on docker0 (host-internal bridge), \
+         fe80::1 on eth0 (link-local), 2001:db8::1 on eth0 (tentative)"
     );
-    assert_eq!(best(&Network::default()).unwrap_err().to_string(), "no addresses at all");
+    assert_eq!(best(&Network::default()).unwrap_err().to_string(), "none (the host has no addresses)");
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn choice_explains_the_selected_and_rejected_addresses() {
     let lines = ["eth0 uplink=192.0.2.1 192.0.2.1 192.0.2.9!deprecated", "br0 bridge fd00::1"];
     assert_eq!(
         best(&machine(&lines)).unwrap().why,
-        "192.0.2.1 of eth0: public IPv4 on the interface of the default route; not taken: 192.0.2.9 of eth0 \
-         (deprecated), fd00::1 of br0 (a bridge within this host)"
+        "192.0.2.1 on eth0: public IPv4 on the default route's interface; not selected: 192.0.2.9 on eth0 \
+         (deprecated), fd00::1 on br0 (host-internal bridge)"
     );
 }
 
@@ -172,7 +172,7 @@ fn better_addresses_that_come_later_do_not_move_the_node() {
     let mut home = Home::at(None);
     assert_eq!(moves(&mut home, &[(0, &[MAIN]), (5, &[more]), (9000, &[more])]), ["192.0.2.1"; 3]);
     let mut home = Home::at("192.0.2.1".parse().ok());
-    assert_eq!(moves(&mut home, &[(0, &[more])]), ["192.0.2.1"], "over a restart");
+    assert_eq!(moves(&mut home, &[(0, &[more])]), ["192.0.2.1"], "the address is kept across a restart");
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn source_addresses_include_all_outward_addresses_and_the_kernels_choice() {
     };
     let due = ["100.64.0.9", "2001:db8::2", "2001:db8::1", "192.0.2.1", "2001:db8::3"];
     assert_eq!(sent("192.0.2.1"), due);
-    assert_eq!(sent("127.0.0.1"), [""; 0], "a forest within this machine");
+    assert_eq!(sent("127.0.0.1"), [""; 0], "a local forest has no other source addresses");
 }
 
 prop_compose! {

@@ -105,8 +105,8 @@ pub struct Hold {
 }
 
 impl Tenure {
-    /// Creates a tracker for the node `me`. `hold` is the record that a previous run of the agent persisted during the
-    /// same boot.
+    /// Creates a tracker for the node `local_node`. `held` is the record that a previous run of the agent persisted
+    /// during the same boot.
     #[must_use]
     pub fn new(me: &str, hold: Option<Hold>) -> Self {
         Self { me: me.to_owned(), hold, read: None }
@@ -151,7 +151,7 @@ impl Tenure {
         self.read = Some((found, since, now));
     }
 
-    /// Returns the state of the lease at `now`. `runs` is whether NimsForest is running on this node.
+    /// Returns the state of the lease at `now`. `nimsforest_running` is whether NimsForest is running on this node.
     #[must_use]
     pub fn standing(&self, now: Duration, runs: bool) -> Standing {
         match &self.hold {
@@ -185,7 +185,7 @@ impl Tenure {
     }
 
     /// Returns the renewal to write at `now` and the expected last sequence number, or `None` if this node does not
-    /// hold the lease. For `alone`, see [`Claim`].
+    /// hold the lease. For `failover_disabled`, see [`Claim`].
     #[must_use]
     pub fn renew(&mut self, alone: bool, now: Duration) -> Option<(Claim, u64)> {
         let kept = self.last().map(|found| (found.claim.term, found.claim.before.clone()));
@@ -210,7 +210,8 @@ impl Tenure {
         Some((Claim { term, before, heir, ..Claim::default() }, hold.sequence))
     }
 
-    /// Records the result of writing `claim`, which was sent at `sent`. `sequence` is its sequence number, or `None` if
+    /// Records the result of writing `lease`, which was sent at `sent_at`. `sequence` is its sequence number, or `None`
+    /// if
     /// it was rejected because another write came first. Do not call this after a timeout. The next read shows the
     /// outcome.
     pub fn wrote(&mut self, claim: &Claim, sequence: Option<u64>, sent: Duration) {

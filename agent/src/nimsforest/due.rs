@@ -60,14 +60,14 @@ mod tests {
             due.next().map(str::to_owned)
         };
         due.add("n1".to_owned());
-        assert_eq!(next(&mut due, "n1", ""), None, "it led before, and wrote nothing down since");
+        assert_eq!(next(&mut due, "n1", ""), None, "n1 was already leader and took no snapshot");
         assert_eq!(next(&mut due, "n2", "").as_deref(), Some("n1"));
         due.add("n3".to_owned());
-        assert_eq!(next(&mut due, "n2", "n1").as_deref(), Some("n3"), "n1 is away");
+        assert_eq!(next(&mut due, "n2", "n1").as_deref(), Some("n3"), "n1 is down");
         assert_eq!(next(&mut due, "n3", ""), Some("n1".to_owned()));
         assert_eq!(next(&mut due, "n1", ""), None);
         assert!(due.is_empty());
         due.add("n4".to_owned());
-        assert_eq!(next(&mut due, "n2", ""), None, "it is no node of the forest any more");
+        assert_eq!(next(&mut due, "n2", ""), None, "n4 is no longer in the forest");
     }
 }

@@ -17,7 +17,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Delay between SIGTERM and SIGKILL, shorter than the lease's safety margin.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
 
-/// Runs the fence indefinitely. `lapses` carries the time since boot at which NimsForest must stop, if there is one.
+/// Runs the fence indefinitely. `lease_expiry` carries the time since boot at which NimsForest must stop, if there is
+/// one.
 pub(super) async fn stand(
     lapses: watch::Receiver<Option<Duration>>,
     seen: watch::Receiver<Seen>,
@@ -28,7 +29,7 @@ pub(super) async fn stand(
         let is_over = lapses.borrow().is_some_and(|at| SystemClock.boottime() >= at);
         let pid = nimsforest(&seen.borrow()).filter(|pid| is_over && ended != Some(*pid));
         if let Some(pid) = pid {
-            tracing::warn!(pid, "the claim could not be renewed in time: NimsForest ends here");
+            tracing::warn!(pid, "leader lease was not renewed in time; stopping NimsForest");
             end(&wants, pid, GRACE);
             ended = Some(pid);
         }
@@ -42,7 +43,7 @@ pub(super) fn nimsforest(seen: &Seen) -> Option<u32> {
 }
 
 /// Asks the supervisor to replace the process `pid` with the standby server, and kills it if it still runs after
-/// `grace`.
+/// `kill_delay`.
 pub(super) fn end(wants: &Wants, pid: u32, grace: Duration) {
     // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);

@@ -46,7 +46,7 @@ const LEAD: Duration = Duration::from_secs(10);
 /// command.
 const WISH: Duration = Duration::from_secs(20);
 /// File in `runtime_dir` that persists the held lease for a later run of the agent during the same boot.
-const FILE_NAME: &str = "claim.json";
+const FILE_NAME: &str = "lease.json";
 
 struct Keeper {
     settings: Arc<Settings>,
@@ -237,7 +237,7 @@ impl Keeper {
         if let Some(next) = self.said.clone()
             && let Ok(Err(err)) = timeout(ACT, self.act(seen, &api, &ledger, &next, nodes.alone)).await
         {
-            tracing::info!(?next, %err, "not done yet");
+            tracing::info!(?next, %err, "failover action failed; retrying");
         }
         self.keep();
     }
@@ -253,14 +253,14 @@ impl Keeper {
             return Some(node);
         }
         if holds {
-            tracing::info!(node, "nobody waits any more for NimsForest to come there");
+            tracing::info!(node, "withdrawing expired promote request");
             // A failed request is retried in the next iteration.
             let _ = ledger.wish_for("").await;
         }
         None
     }
 
-    /// Refreshes the meta leader in `seen` if the next decision depends on it. The observed value may be a poll
+    /// Refreshes the meta leader in `observed` if the next decision depends on it. The observed value may be a poll
     /// interval old.
     async fn see_who_leads(&self, seen: &mut Seen) {
         let (Some(group), Some(monitor)) = (&seen.view.group, &self.monitor) else { return };
@@ -329,7 +329,7 @@ impl Keeper {
         };
         self.tell(ruling);
         if self.said.as_ref() != Some(&next) {
-            tracing::info!(?next, ?ruling, "NimsForest");
+            tracing::info!(?next, ?ruling, "next NimsForest failover action");
         }
         if let (Next::End(why), Some(pid)) = (&next, nimsforest(seen))
             && !matches!(why, End::HandsOver(_) | End::Moving)
@@ -472,12 +472,13 @@ impl Keeper {
         };
         let written = kept.and_then(|text| files::put(&path, &text, 0o600).map_err(|err| err.to_string()));
         if let Err(err) = written {
-            tracing::warn!("the claim's hold cannot be kept in {}: {err}", path.display());
+            tracing::warn!(path = %path.display(), %err, "failed to persist the leader lease");
         }
     }
 }
 
-/// Closes the route connections between this host and the node `to` with `ss -K`. `own` is the local cluster port.
+/// Closes the route connections between this host and the node `node` with `ss -K`. `local_port` is the local cluster
+/// port.
 async fn cut(to: &Node, own: u16) {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
     let (ip, theirs) = (to.address.ip(), format!(":{}", to.ports.cluster));
@@ -485,8 +486,8 @@ async fn cut(to: &Node, own: u16) {
     let routes = ["-K", "dst", &there, "and", "(", "dport", "=", &theirs, "or", "sport", "=", &own, ")"];
     let ended = tokio::process::Command::new("ss").args(routes).kill_on_drop(true).output();
     match timeout(ACT, ended).await {
-        Ok(Ok(_)) => tracing::info!(node = %to.id, "is away: what was left of routes to it is closed"),
-        Ok(Err(err)) => tracing::warn!(node = %to.id, %err, "routes to it cannot be closed by ss"),
-        Err(_) => tracing::warn!(node = %to.id, "routes to it could not be closed in time"),
+        Ok(Ok(_)) => tracing::info!(node = %to.id, "closed stale routes to unreachable node"),
+        Ok(Err(err)) => tracing::warn!(node = %to.id, %err, "failed to run ss to close stale routes"),
+        Err(_) => tracing::warn!(node = %to.id, "timed out closing stale routes"),
     }
 }

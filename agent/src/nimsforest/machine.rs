@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use crate::jetstream::streams::Stream;
 use crate::jetstream::sys::Group;
-use crate::nimsforest::claim::ledger::STREAM as LEDGER;
+use crate::nimsforest::claim::ledger::STREAM;
 use crate::nimsforest::claim::{Claim, Standing};
 use crate::nimsforest::streams::{ALL, Change, Contents, RIVER};
 
@@ -273,11 +273,11 @@ fn holds(inputs: &Inputs<'_>, runs: bool) -> Next {
 /// replica.
 fn tend(inputs: &Inputs<'_>) -> Next {
     let Some(contents) = inputs.contents else { return Next::Rest };
-    let is_read = |stream: &&Stream| stream.name != LEDGER;
+    let is_read = |stream: &&Stream| stream.name != STREAM;
     if contents.streams.iter().filter(is_read).any(|stream| is_out_of_place(inputs, stream)) {
         return Next::End(End::Moving);
     }
-    let ledger = contents.stream(LEDGER);
+    let ledger = contents.stream(STREAM);
     if inputs.nodes.len() < ENOUGH {
         return ledger.and_then(|ledger| gather(inputs, ledger).err()).unwrap_or(Next::Rest);
     }
@@ -309,7 +309,7 @@ fn witness(inputs: &Inputs<'_>) -> bool {
 fn raise(contents: &Contents) -> Option<Next> {
     let few = |stream: &&Stream| stream.replicas < ENOUGH;
     // Scale the lease stream first, because failover depends on it.
-    let names = std::iter::once(LEDGER).chain(ALL);
+    let names = std::iter::once(STREAM).chain(ALL);
     let stream = names.filter_map(|name| contents.stream(name)).find(few)?;
     let settles = contents.streams.iter().find(|stream| stream.settling || stream.leader.is_none());
     Some(match settles {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader lease ──┐
-//!   stream state ──┼──► machine: pure decisions ──► one action at a time, until NimsForest can start
+//!   stream state ──┼──► plan: pure decisions ──► one action at a time, until NimsForest can start
 //!   meta group ────┘
 //! ```
 //!

@@ -155,8 +155,8 @@ pub async fn sweep(api: &Api) -> Result<Vec<String>, Unanswered> {
         match left {
             Ok(left) if left.is_empty() => return Ok(swept),
             Ok(left) if late => {
-                let why = format!("{} are still there", left.join(", "));
-                return Err(Unanswered { what: format!("consumers of {RIVER}"), why });
+                let why = format!("timed out with {} remaining", left.join(", "));
+                return Err(Unanswered { what: format!("failed to delete the consumers of {RIVER}"), why });
             }
             Err(err) if late => return Err(err),
             // A delete request takes effect even if it gets no response.
@@ -206,7 +206,7 @@ pub async fn change(api: &Api, name: &str, change: Change<'_>) -> Result<(), Una
     }
 }
 
-/// Transfers leadership of `decomposer` to the server `to`.
+/// Transfers leadership of `decomposer` to the server `target`.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
@@ -214,7 +214,7 @@ pub async fn lead_decomposer(api: &Api, to: &str) -> Result<(), Unanswered> {
     lead(api, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), to).await
 }
 
-/// Transfers meta leadership to the server `to`. `sys` must be a client of the system account.
+/// Transfers meta leadership to the server `target`. `sys` must be a client of the system account.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
@@ -227,12 +227,12 @@ async fn lead(api: &Api, subject: &str, to: &str) -> Result<(), Unanswered> {
     let reply = api.request(&format!("$JS.API.{subject}"), body.into(), CHANGE).await;
     match reply {
         Err(err) if err.why.contains("is already leader") => Ok(()),
-        Err(err) => Err(Unanswered { what: format!("$JS.API.{subject} for {to}"), why: err.why }),
+        Err(err) => Err(Unanswered { what: format!("$JS.API.{subject} (preferred leader {to})"), why: err.why }),
         Ok(_) => Ok(()),
     }
 }
 
-/// Creates NimsForest's streams with the configuration that it would use itself, but with `copies` replicas. Existing
+/// Creates NimsForest's streams with the configuration that it would use itself, but with `replicas` replicas. Existing
 /// streams are not changed.
 ///
 /// # Errors
@@ -265,7 +265,7 @@ fn configs(copies: usize) -> [(&'static str, Value); 3] {
     [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
 }
 
-/// Sends a JetStream API request. Returns `None` if the response has the error code `missing`.
+/// Sends a JetStream API request. Returns `None` if the response has the error code `not_found_code`.
 async fn ask(
     api: &Api,
     subject: &str,
@@ -280,7 +280,7 @@ async fn ask(
     if error.get("err_code").and_then(Value::as_u64) == Some(missing) {
         return Ok(None);
     }
-    let why = error.get("description").and_then(Value::as_str).unwrap_or("refused").to_owned();
+    let why = error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned();
     Err(Unanswered { what: subject, why })
 }
 

@@ -18,7 +18,7 @@ pub struct Tally {
 }
 
 impl Acts {
-    /// Records a finished apply. `is_done` is whether it succeeded.
+    /// Records a finished apply.
     pub fn count(&mut self, step: &'static str, is_done: bool, took: Duration) {
         let tally = Arc::make_mut(&mut self.0).entry(step).or_default();
         tally.done += u64::from(is_done);

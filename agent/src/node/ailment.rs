@@ -29,22 +29,22 @@ pub struct Ailment {
 }
 
 impl Ailment {
-    /// Returns the fault to report. `limit` is the time for which a server may be unresponsive.
+    /// Returns the fault to report. `timeout` is the time for which a server may be unresponsive.
     pub fn fault(&self, limit: Duration) -> Fault {
         let message = match self.illness {
             Illness::Silent => format!(
-                "its process lives, and neither its monitoring nor its client port says anything, for more than {} s",
+                "the server is hung: its monitoring and client ports have not responded for over {} s",
                 limit.as_secs()
             ),
             Illness::JetStreamGone => {
-                "its process lives and JetStream is gone, though there is room on its disk".to_owned()
+                "the server is running but JetStream is unavailable, although the disk has free space".to_owned()
             }
             Illness::StoreFailed => {
-                "writes to its store failed, and streams stay dead of it, though there is room again"
+                "streams are still unusable after failed store writes, although the disk has free space"
                     .to_owned()
             }
             Illness::Deaf => {
-                "it follows a leader, and whatever its clients ask of JetStream is answered by nobody, also after it was reloaded"
+                "the server has a meta leader, but JetStream API requests get no response even after a reload"
                     .to_owned()
             }
         };

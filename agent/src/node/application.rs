@@ -50,7 +50,7 @@ mod tests {
         assert_eq!((both.operational, both.api), (true, "127.0.0.1:8080".parse().ok()));
         let half = said(&["2026/12/17 22:40:09 ⚠️  Failed to start runtime forest: nats: timeout", up]);
         assert!(half.operational && half.half.is_some_and(|line| line.ends_with("nats: timeout")));
-        assert!(Said::of(&[], true).operational, "one that runs for long");
+        assert!(Said::of(&[], true).operational, "an adopted process without start lines");
         assert!(!Said::of(&["🌲 Starting NimsForest...".to_owned()], true).operational);
     }
 }

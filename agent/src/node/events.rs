@@ -16,7 +16,7 @@ pub struct EventRecord {
     pub time: String,
     /// Name of the step or health check.
     pub step: String,
-    /// `pass`, `warn` or `fail`, or `at` for progress and for the agent's own actions.
+    /// `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
     pub status: String,
     /// Stable reason code, if there is one.
     pub reason: Option<ReasonCode>,
@@ -90,6 +90,6 @@ mod tests {
         assert_eq!(all[KEPT - 1].message, KEPT.to_string());
         assert_eq!(events.after(events.count()), []);
         assert_eq!(events.after(KEPT)[0].message, KEPT.to_string());
-        assert_eq!(events.after(0).len(), KEPT, "the oldest is gone");
+        assert_eq!(events.after(0).len(), KEPT, "the oldest event was evicted");
     }
 }

@@ -70,6 +70,6 @@ mod tests {
         }
         assert_eq!((hour.minutes().len(), hour.minutes()[0], hour.minutes()[59]), (60, 40, 99));
         hour.see(Some(1.0), begun + MINUTE * 1000);
-        assert_eq!(hour.minutes(), [1], "it was asleep");
+        assert_eq!(hour.minutes(), [1], "a suspend resets the history");
     }
 }

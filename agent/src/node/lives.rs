@@ -63,7 +63,7 @@ impl Lives {
         self.life.as_ref().map_or(Duration::ZERO, |life| now.saturating_duration_since(life.since))
     }
 
-    /// Records that the process `pid` is running and has logged the startup state `said`.
+    /// Records that the process `pid` is running and has logged the startup state `startup`.
     pub fn lives(&mut self, pid: u32, said: Said, now: Instant) {
         match &mut self.life {
             Some(life) if life.pid == pid => life.said = said,
@@ -110,11 +110,11 @@ impl Lives {
         let why = life.lacks().or_else(|| {
             let calm = life.ready_since.is_some_and(|since| now.saturating_duration_since(since) >= CALM);
             (self.failures >= LOOP && !calm)
-                .then(|| format!("it works, as {} did before it that ended soon", self.failures))
+                .then(|| format!("it must stay up longer after {} consecutive failed runs", self.failures))
         })?;
         let fault =
-            Fault::new(Reason::NimsforestNotReady, format!("NimsForest runs (pid {}), and {why}", life.pid));
-        Some(fault.withhold("NimsForest runs, and its application is not ready"))
+            Fault::new(Reason::NimsforestNotReady, format!("NimsForest (pid {}) is not ready: {why}", life.pid));
+        Some(fault.withhold("NimsForest is running but not ready"))
     }
 
     /// Returns the earliest time for the next start, or `None` for no delay. The first failure causes no delay, and
@@ -129,11 +129,11 @@ impl Lives {
 impl Life {
     fn lacks(&self) -> Option<String> {
         match (&self.said, &self.answers) {
-            (Said { half: Some(line), .. }, _) => Some(format!("its configured part does not: {line}")),
-            (Said { operational: false, .. }, _) => Some("is not fully operational yet".to_owned()),
-            (Said { api: Some(_), .. }, None) => Some("its own /health was not asked yet".to_owned()),
+            (Said { half: Some(line), .. }, _) => Some(format!("the runtime configured in forest.yaml failed to start: {line}")),
+            (Said { operational: false, .. }, _) => Some("it is not fully operational yet".to_owned()),
+            (Said { api: Some(_), .. }, None) => Some("its /health endpoint has not been probed yet".to_owned()),
             (Said { api: Some(_), .. }, Some(Err(why))) => {
-                Some(format!("its own /health does not answer: {why}"))
+                Some(format!("its /health endpoint is not responding: {why}"))
             }
             _ => None,
         }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn fault() -> Fault {
-        Fault::new(Reason::EngineExited, "it ended")
+        Fault::new(Reason::EngineExited, "process exited")
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         lives.lives(7, Said::default(), now);
         assert!(lives.lacks(now).is_some_and(|fault| fault.message.contains("not fully operational")));
         lives.lives(7, up(), now);
-        assert!(lives.lacks(now).is_some_and(|fault| fault.message.contains("not asked")));
+        assert!(lives.lacks(now).is_some_and(|fault| fault.message.contains("not been probed")));
         lives.heard(8, Ok(()), now);
         lives.heard(7, Err("refused".to_owned()), now);
         assert!(lives.lacks(now).is_some_and(|fault| fault.message.contains("refused")));

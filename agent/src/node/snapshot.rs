@@ -182,8 +182,8 @@ impl Finding {
         Self {
             status: Status::Fail,
             reason: Some(Reason::Starting),
-            output: "not looked at yet".to_owned(),
-            public: "not looked at yet".to_owned(),
+            output: "not checked yet".to_owned(),
+            public: "not checked yet".to_owned(),
             under_way: true,
             observed: Observed::Nothing,
             at: None,

@@ -38,7 +38,7 @@ pub fn nats_check(seen: &EngineObservation) -> Verdict {
         (Ok(health), Ok(varz)) => (health, varz),
     };
     let wrong = |port: &str, name: &str| {
-        let text = format!("the server at the {port} port is `{name}`, not `{}`", seen.node);
+        let text = format!("the server on the {port} port is `{name}`, expected `{}`", seen.node);
         Verdict::fail(Reason::NatsWrongServer, text)
     };
     if varz.server_name != seen.node.as_str() {
@@ -48,7 +48,7 @@ pub fn nats_check(seen: &EngineObservation) -> Verdict {
         return unhealthy(health);
     }
     if varz.max_connections < 0 {
-        let text = "it lets clients in once it has caught up with the others".to_owned();
+        let text = "the server rejects clients until it has caught up with its peers".to_owned();
         return Verdict::fail(Reason::NatsUnhealthy, text);
     }
     match &seen.round_trip {
@@ -56,14 +56,14 @@ pub fn nats_check(seen: &EngineObservation) -> Verdict {
         Ok(trip) if trip.server_name != seen.node.as_str() => wrong("client", &trip.server_name),
         Ok(trip) => {
             let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
-            let text = format!("nats-server {} answers on port {}", varz.version, varz.port);
+            let text = format!("nats-server {} is responding on port {}", varz.version, varz.port);
             Verdict::pass((f64::from(micros) / 1000.0).into(), text)
         }
     }
 }
 
 fn unhealthy(health: &Healthz) -> Verdict {
-    let text = format!("/healthz says {}: {}", health.status, health.error);
+    let text = format!("/healthz reports {}: {}", health.status, health.error);
     Verdict::fail(Reason::NatsUnhealthy, text)
 }
 
@@ -92,7 +92,7 @@ pub fn jetstream_check(seen: &EngineObservation) -> Verdict {
     match &jsz.meta_cluster {
         None => Verdict::pass(Value::Null, format!("standalone, no meta group; {}", usage(jsz))),
         Some(meta) => {
-            let text = format!("meta leader {} of {}; {}", meta.leader, meta.cluster_size, usage(jsz));
+            let text = format!("meta leader {}, {} members; {}", meta.leader, meta.cluster_size, usage(jsz));
             Verdict::pass(meta.cluster_size.into(), text)
         }
     }

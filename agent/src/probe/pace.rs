@@ -42,8 +42,8 @@ impl Agenda {
     }
 }
 
-/// Returns the interval after `eager` consecutive fast probes, the last of which took `took`. Probing uses at most a
-/// third of a busy machine's time.
+/// Returns the interval after `fast_probes` consecutive fast probes, given the duration of the last one. Probing uses
+/// at most a third of a busy machine's time.
 pub(super) fn eager_pause(eager: u32, took: Duration) -> Duration {
     let doubled = EAGER.saturating_mul(1u32.checked_shl(eager / EAGER_LOOKS).unwrap_or(u32::MAX));
     doubled.max(took.min(BUSY) * 2)

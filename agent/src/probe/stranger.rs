@@ -16,7 +16,7 @@ pub(super) fn own_entry(settings: &Settings, seen: &Seen) -> Option<Entry> {
     entries.into_iter().find(|entry| entry.id == settings.node.as_str())
 }
 
-/// Returns this node's source address as observed by the agent at `agent`, if the entry `own` does not list it. Returns
+/// Returns this node's source address as observed by the agent at `agent`, if `own_entry` does not list it. Returns
 /// `None` if the entry lists it or that agent does not respond.
 pub(super) async fn seen_as(agent: SocketAddr, own: &Entry) -> Option<IpAddr> {
     let identity = client::identity(agent).await.ok()?;
@@ -32,8 +32,8 @@ mod tests {
     use super::*;
     use crate::jetstream::monitor::install_crypto;
 
-    /// Queries a fake agent that adds `more` to its identity response, from a node whose entry has `ip` and the
-    /// addresses `others`.
+    /// Queries a fake agent that adds `extra_json` to its identity response, from a node whose entry has `ip` and
+    /// `addresses`.
     async fn asked(more: &str, ip: &str, others: &str) -> Option<String> {
         install_crypto();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

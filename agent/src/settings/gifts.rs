@@ -30,8 +30,8 @@ pub(super) fn gifts(table: &Table<'_>, kind: EngineKind) -> Result<Gifts, Proble
     match pairs.iter().find(|(name, _)| *name == CONFIG && !gifts.files.is_empty()) {
         None => Ok(gifts),
         Some((_, value)) => Err(value.problem(
-            "is set by the agent itself, to the forest.yaml of engine.files",
-            "take one of the two out",
+            "conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml",
+            "remove the variable or engine.files",
         )),
     }
 }
@@ -49,8 +49,8 @@ fn secrets(field: &Field<'_>) -> Result<Vec<String>, Problem> {
 fn named(field: &Field<'_>, name: &str) -> Result<String, Problem> {
     match variable::objection(name) {
         None => Ok(name.to_owned()),
-        Some(why) if variable::is_name(name) => Err(field.problem(format!("{name} {why}"), "take it out")),
-        Some(why) => Err(field.problem(why, "write names like ANTHROPIC_API_KEY")),
+        Some(why) if variable::is_name(name) => Err(field.problem(format!("{name} {why}"), "remove it")),
+        Some(why) => Err(field.problem(why, "use a name like ANTHROPIC_API_KEY")),
     }
 }
 
@@ -61,8 +61,8 @@ fn args(field: &Field<'_>, kind: EngineKind) -> Result<Vec<String>, Problem> {
     match words.iter().all(fits) {
         true => Ok(words),
         false => Err(field.problem(
-            "nats-server is told everything else by its configuration, which the agent writes",
-            format!("choose among {}", OF_NATS_SERVER.join(", ")),
+            "nats-server accepts only debug flags here, because the agent generates its configuration",
+            format!("use only {}", OF_NATS_SERVER.join(", ")),
         )),
     }
 }
@@ -70,8 +70,8 @@ fn args(field: &Field<'_>, kind: EngineKind) -> Result<Vec<String>, Problem> {
 fn files(field: &Field<'_>, kind: EngineKind) -> Result<Vec<File>, Problem> {
     if kind == EngineKind::NatsServer {
         return Err(field.problem(
-            "nats-server reads no files but its configuration, which the agent writes",
-            "take them out, or set engine.kind to nimsforest",
+            "is not supported for nats-server, which reads only the configuration that the agent generates",
+            "remove engine.files, or set engine.kind to nimsforest",
         ));
     }
     let mut files: Vec<File> = Vec::new();
@@ -87,7 +87,7 @@ fn files(field: &Field<'_>, kind: EngineKind) -> Result<Vec<File>, Problem> {
         if files.iter().any(|other| other.path.starts_with(&file.path) || file.path.starts_with(&other.path))
         {
             return Err(
-                path.problem("stands in the way of another of the files", "give each a path of its own")
+                path.problem("conflicts with the path of another file", "give each file a distinct path")
             );
         }
         files.push(file);
@@ -95,8 +95,8 @@ fn files(field: &Field<'_>, kind: EngineKind) -> Result<Vec<File>, Problem> {
     match files.is_empty() || files.iter().any(|file| file.path == Path::new(FOREST_YAML)) {
         true => Ok(files),
         false => Err(field.problem(
-            "none of them is forest.yaml, by which NimsForest finds the others",
-            "give one of them `path: forest.yaml`; the paths in it are relative to its own directory",
+            "does not include forest.yaml, which NimsForest needs to find the other files",
+            "add a file with `path: forest.yaml`; paths inside it are relative to its directory",
         )),
     }
 }
@@ -107,6 +107,6 @@ fn relative(field: &Field<'_>) -> Result<PathBuf, Problem> {
     let is_plain = |part: Component<'_>| matches!(part, Component::Normal(_));
     match path.components().all(is_plain) && path.components().next().is_some() {
         true => Ok(path),
-        false => Err(field.problem("is no relative path without `..`", "write it like scripts/parser.lua")),
+        false => Err(field.problem("must be a relative path without `..`", "use a path like scripts/parser.lua")),
     }
 }

@@ -68,7 +68,7 @@ fn mountpoint(field: &Field<'_>) -> Result<PathBuf, Problem> {
     match path.parent() {
         Some(_) => Ok(path),
         None => {
-            Err(field.problem("is the root directory", "choose a directory of its own, like /mnt/forest"))
+            Err(field.problem("is the root directory", "use a dedicated directory, such as /mnt/forest"))
         }
     }
 }
@@ -76,24 +76,24 @@ fn mountpoint(field: &Field<'_>) -> Result<PathBuf, Problem> {
 /// Splits `//host/share[/directory…]` into host and path. Errors do not show the value, because it may contain a
 /// password.
 fn source(field: &Field<'_>) -> Result<(String, String), Problem> {
-    let wrong = |what: &str| field.problem(what, "write it like //host/share or //host/share/directory");
+    let wrong = |what: &str| field.problem(what, "use the form //host/share or //host/share/directory");
     let text = field.text()?;
     if text.contains('\\') {
-        return Err(wrong("has backslashes"));
+        return Err(wrong("contains backslashes"));
     }
     let rest = text.strip_prefix("//").ok_or_else(|| wrong("does not begin with two slashes"))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = path.strip_suffix('/').unwrap_or(path);
     if host.contains('@') {
-        return Err(wrong("holds a user name, which belongs into share.username"));
+        return Err(wrong("contains a user name, which belongs in share.username"));
     }
     if path.is_empty() {
-        return Err(wrong("names no share"));
+        return Err(wrong("has no share name"));
     }
     if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(wrong("has an empty part, `.` or `..` in its path"));
+        return Err(wrong("has an empty component, `.` or `..` in its path"));
     }
-    let host = self::host(host).ok_or_else(|| wrong("names neither a host nor an IP address"))?;
+    let host = self::host(host).ok_or_else(|| wrong("has no valid host name or IP address"))?;
     Ok((host, path.to_owned()))
 }
 
@@ -112,8 +112,8 @@ fn username(field: &Field<'_>) -> Result<String, Problem> {
     let text = field.text()?;
     if text.contains([',', '%']) {
         return Err(field.problem(
-            "holds a comma or a percent sign, which no mount option carries",
-            "write the user's name alone; the password belongs into share.password_file",
+            "contains a comma or a percent sign, which cannot be passed as a mount option",
+            "give only the user name; the password belongs in share.password_file",
         ));
     }
     Ok(text.to_owned())
@@ -125,15 +125,15 @@ fn option(field: &Field<'_>) -> Result<String, Problem> {
     let name = text.split_once('=').map_or(text, |(name, _)| name);
     if let Some((own, key)) = OWN.iter().find(|(own, _)| own.eq_ignore_ascii_case(name)) {
         return Err(field.problem(
-            format!("the option `{own}` is set by the agent itself, from {key}"),
-            "take it out of the list",
+            format!("the option `{own}` is set by the agent from {key}"),
+            "remove it from the list",
         ));
     }
     if text.contains(',') {
-        return Err(field.problem("an option with a comma in it", "write each option as an item of its own"));
+        return Err(field.problem("an option contains a comma", "make each option a separate list item"));
     }
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
-        return Err(field.problem("an option without a plain name", "write name or name=value"));
+        return Err(field.problem("an option has an invalid name", "use the form name or name=value"));
     }
     Ok(text.to_owned())
 }

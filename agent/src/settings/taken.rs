@@ -13,7 +13,7 @@ const EVERYWHERE: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster
 const LOOPBACK: [(&str, u16); 2] = [("NIMSFOREST_API", 8080), ("NIMSFOREST_WEBHOOK_ADDR", 8081)];
 const CONFIG: &str = "FOREST_CONFIG";
 
-/// Checks that no listen address in `all` conflicts with a port that NimsForest opens.
+/// Checks that none of the listen `addresses` conflicts with a port that NimsForest opens.
 pub(super) fn beside_nimsforest(
     root: &Table<'_>,
     settings: &Settings,
@@ -35,8 +35,8 @@ pub(super) fn beside_nimsforest(
     for (own, taken) in everywhere.into_iter().chain(loopback) {
         let refused = |(name, address): &&(&str, SocketAddr)| *name != own && overlap(*address, taken);
         if let Some((name, _)) = all.iter().find(refused) {
-            let what = format!("wants the port {}, which NimsForest opens itself, at {taken}", taken.port());
-            return Err(root.problem(name, what, "write another port"));
+            let what = format!("port {} conflicts with NimsForest, which listens on {taken}", taken.port());
+            return Err(root.problem(name, what, "use another port"));
         }
     }
     Ok(())
@@ -62,8 +62,8 @@ mod tests {
         let health = |port: &str| format!("listen: {{ health: \"{port}\", monitor: \"127.0.0.2:8222\" }}\n");
         let refused = judge(&format!("{nimsforest}{}", health("127.0.0.3:8222"))).unwrap_err();
         assert!(refused.contains("listen.health") && refused.contains("8222"), "{refused}");
-        assert!(refused.contains(":4:"), "the line is named: {refused}");
-        assert_eq!(judge(&health("127.0.0.3:8222")), Ok(()), "beside a nats-server they are two");
+        assert!(refused.contains(":4:"), "the error should include the line number: {refused}");
+        assert_eq!(judge(&health("127.0.0.3:8222")), Ok(()), "the addresses should not conflict with nats-server");
         assert!(judge(&format!("{configured}{}", health("[::]:8080"))).is_err());
         for free in [nimsforest, moved] {
             assert_eq!(judge(&format!("{free}{}", health("[::]:8080"))), Ok(()), "{free}");

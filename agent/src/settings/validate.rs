@@ -39,7 +39,7 @@ pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
         engine: engine(&root.section("engine")?)?,
         witness: witness(&root.section("witness")?)?,
         listen: listen(&root.section("listen")?)?,
-        outside: root.get("outside").map(beside).transpose()?,
+        outside: root.get("ingress").map(beside).transpose()?,
         firewall: firewall(&root.section("firewall")?)?,
         state_dir: path_or(&root, "state_dir", "/var/lib/forest-agent")?,
         runtime_dir: path_or(&root, "runtime_dir", "/run/forest-agent")?,
@@ -73,7 +73,7 @@ pub(super) fn path_or(
 fn address(field: &Field<'_>) -> Result<AddressChoice, Problem> {
     match field.text()? {
         "auto" => Ok(AddressChoice::Auto),
-        _ => field.parse("write an address of this machine, or auto").map(AddressChoice::Given),
+        _ => field.parse("use an IP address of this machine, or `auto`").map(AddressChoice::Given),
     }
 }
 
@@ -106,15 +106,15 @@ fn user(field: &Field<'_>) -> Result<String, Problem> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     match !text.is_empty() && text.chars().all(plain) {
         true => Ok(text.to_owned()),
-        false => Err(field.problem("is no name of a user", "write one of /etc/passwd, like nimsforest")),
+        false => Err(field.problem("is not a valid user name", "use a user from /etc/passwd, such as nimsforest")),
     }
 }
 
 fn engine_kind(field: &Field<'_>) -> Result<EngineKind, Problem> {
     let text = field.text()?;
     EngineKind::named(text).ok_or_else(|| {
-        let remedy = format!("write {}", EngineKind::NAMES.join(" or "));
-        field.problem(format!("`{text}` is not a kind of engine"), remedy)
+        let remedy = format!("use {}", EngineKind::NAMES.join(" or "));
+        field.problem(format!("`{text}` is not a supported engine kind"), remedy)
     })
 }
 
@@ -145,11 +145,11 @@ fn witness_download(root: &Table<'_>, settings: &Settings) -> Result<(), Problem
     {
         return Ok(());
     }
-    let what = "is for the engine's own executable, which the witness runs as well";
+    let what = "would overwrite the engine's binary, which the witness also uses";
     Err(root.problem(
         "witness.download",
         what,
-        "write it as engine.download, or set a witness.binary of its own",
+        "move it to engine.download, or set a separate witness.binary",
     ))
 }
 
@@ -158,8 +158,8 @@ fn witness_download(root: &Table<'_>, settings: &Settings) -> Result<(), Problem
 fn server_program(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let Some(server) = &settings.engine.server else { return Ok(()) };
     if settings.engine.kind == EngineKind::NatsServer {
-        let what = "is for engines of kind nimsforest, in whose place it stands at times";
-        return Err(root.problem("engine.server", what, "take it out; engine.binary is the nats-server"));
+        let what = "configures the standby server, which only `engine.kind: nimsforest` uses";
+        return Err(root.problem("engine.server", what, "remove it, and set the nats-server path in engine.binary"));
     }
     match settings.witness.program() {
         Some(witness)
@@ -168,8 +168,8 @@ fn server_program(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> 
                 && server.download.is_some()
                 && witness.download != server.download =>
         {
-            let what = "and witness.download are two downloads for one file";
-            Err(root.problem("engine.server.download", what, "leave one of them out: both servers run it"))
+            let what = "conflicts with witness.download, which downloads to the same path";
+            Err(root.problem("engine.server.download", what, "remove one of them; both servers use the same binary"))
         }
         _ => Ok(()),
     }
@@ -220,7 +220,7 @@ fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let witness = settings.witness_listen();
     let outside = settings
         .outside
-        .map(|outside| [("outside.client", outside.client), ("outside.cluster", outside.cluster)]);
+        .map(|outside| [("ingress.client", outside.client), ("ingress.cluster", outside.cluster)]);
     let own = [
         ("listen.client", client),
         ("listen.cluster", cluster),
@@ -236,8 +236,8 @@ fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
                 let (key, against) = if root.find(name).is_some() { (name, other) } else { (other, name) };
                 return Err(root.problem(
                     key,
-                    format!("wants the port {} that {against} has", taken.port()),
-                    "give each a port of its own",
+                    format!("port {} conflicts with {against}", taken.port()),
+                    "use different ports",
                 ));
             }
         }
@@ -258,8 +258,8 @@ fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
         let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
         return Err(root.problem(
             key,
-            "is both state_dir and runtime_dir",
-            "give each a directory of its own",
+            "state_dir and runtime_dir are the same directory",
+            "use different directories",
         ));
     }
     let Some(Share { mountpoint, password_file, .. }) = &settings.share else {
@@ -268,7 +268,7 @@ fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let below = |path: &Path| path.starts_with(mountpoint);
     if !below(&settings.registry) || settings.registry == *mountpoint {
         let what = format!("`{}` is not below the share's mountpoint", settings.registry.display());
-        return Err(root.problem("registry", what, "put it below share.mountpoint, or take `share` out"));
+        return Err(root.problem("registry", what, "put it below share.mountpoint, or remove the `share` section"));
     }
     let own = [
         ("state_dir", &settings.state_dir),
@@ -281,8 +281,8 @@ fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
     let own = own.into_iter().chain(env_file);
     match own.into_iter().find(|(_, path)| below(path)) {
         Some((key, path)) => {
-            let what = format!("`{}` lies on the share, which all nodes write", path.display());
-            Err(root.problem(key, what, "choose a path on this machine's own disk"))
+            let what = format!("`{}` is on the share, which every node can write to", path.display());
+            Err(root.problem(key, what, "use a path on a local disk"))
         }
         None => Ok(()),
     }

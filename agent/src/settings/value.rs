@@ -20,10 +20,10 @@ pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
     let text = field.text()?;
     let path = PathBuf::from(text);
     if !path.is_absolute() {
-        return Err(field.problem(format!("`{text}` is not an absolute path"), "begin it with a slash"));
+        return Err(field.problem(format!("`{text}` is not an absolute path"), "start it with a slash"));
     }
     if path.components().any(|part| part == Component::ParentDir) {
-        return Err(field.problem(format!("`{text}` goes upwards"), "write the path without `..`"));
+        return Err(field.problem(format!("`{text}` contains `..`"), "use a path without `..`"));
     }
     Ok(path)
 }
@@ -32,7 +32,7 @@ pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
 pub(super) fn interval(field: &Field<'_>) -> Result<Duration, Problem> {
     let interval = duration(field)?;
     if !(Duration::from_millis(100)..=Duration::from_secs(600)).contains(&interval) {
-        return Err(out_of_bounds(field, "choose from 100ms to 10m"));
+        return Err(out_of_bounds(field, "use a value from 100ms to 10m"));
     }
     Ok(interval)
 }
@@ -44,7 +44,7 @@ pub(super) fn patience(field: &Field<'_>) -> Result<Duration, Problem> {
     }
     let patience = duration(field)?;
     if !patience.is_zero() && !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&patience) {
-        return Err(out_of_bounds(field, "choose from 1s to 1h, or 0 for never"));
+        return Err(out_of_bounds(field, "use a value from 1s to 1h, or 0 to disable the timeout"));
     }
     Ok(patience)
 }
@@ -53,7 +53,7 @@ pub(super) fn patience(field: &Field<'_>) -> Result<Duration, Problem> {
 pub(super) fn lifetime(field: &Field<'_>) -> Result<Duration, Problem> {
     let lifetime = duration(field)?;
     if !(Duration::from_mins(1)..=Duration::from_hours(8760)).contains(&lifetime) {
-        return Err(out_of_bounds(field, "choose from 1m to 8760h, which is a year"));
+        return Err(out_of_bounds(field, "use a value from 1m to 8760h (one year)"));
     }
     Ok(lifetime)
 }
@@ -61,7 +61,7 @@ pub(super) fn lifetime(field: &Field<'_>) -> Result<Duration, Problem> {
 fn duration(field: &Field<'_>) -> Result<Duration, Problem> {
     let text = field.text()?;
     let wrong = || {
-        let remedy = "write a number and its unit, like 500ms, 5s or 1m";
+        let remedy = "use a number with a unit, such as 500ms, 5s or 1m";
         field.problem(format!("`{text}` is not a duration"), remedy)
     };
     let duration: SignedDuration = text.parse().map_err(|_| wrong())?;
@@ -70,7 +70,7 @@ fn duration(field: &Field<'_>) -> Result<Duration, Problem> {
 
 fn out_of_bounds(field: &Field<'_>, remedy: &str) -> Problem {
     let text = field.text().unwrap_or_default();
-    field.problem(format!("`{text}` is out of bounds"), remedy)
+    field.problem(format!("`{text}` is out of range"), remedy)
 }
 
 /// Parses a listen address with a non-zero port.
@@ -79,12 +79,12 @@ pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
     let address: SocketAddr = text.parse().map_err(|_| {
         field.problem(
             format!("`{text}` is not an IP address and a port"),
-            "write it like \"127.0.0.1:4222\" or \"[::]:4222\"",
+            "use the form \"127.0.0.1:4222\" or \"[::]:4222\"",
         )
     })?;
     if address.port() == 0 {
         return Err(
-            field.problem("port 0 is any port, which no peer could find", "give a port from 1 to 65535")
+            field.problem("port 0 selects a random port, which peers could not find", "use a port from 1 to 65535")
         );
     }
     Ok(address)
@@ -93,7 +93,7 @@ pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
 /// Parses an allowed source: an address, or a network with its host bits cleared. Returns `None` for `any`.
 pub(super) fn network(field: &Field<'_>) -> Result<Option<IpNet>, Problem> {
     let text = field.text()?;
-    let remedy = "write any, peers, an address, or a network like 10.0.0.0/8";
+    let remedy = "use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8";
     if text == "any" {
         return Ok(None);
     }
@@ -103,31 +103,31 @@ pub(super) fn network(field: &Field<'_>) -> Result<Option<IpNet>, Problem> {
     let ip: IpAddr = ip.parse().map_err(|_| field.problem(format!("`{text}` is not a network"), remedy))?;
     let net = prefix.parse().ok().and_then(|bits| IpNet::new(ip, bits).ok());
     let most = if ip.is_ipv4() { 32 } else { 128 };
-    let wrong = || field.problem(format!("`{text}` has no prefix length of 0 to {most}"), remedy);
+    let wrong = || field.problem(format!("`{text}` needs a prefix length from 0 to {most}"), remedy);
     Ok(Some(net.ok_or_else(wrong)?.trunc()))
 }
 
 /// Parses a download URL. Errors never show it, because it may contain a token.
 pub(super) fn url(field: &Field<'_>) -> Result<Url, Problem> {
     let url: Url = field.text()?.parse().map_err(|err| {
-        field.problem(format!("is not a URL: {err}"), "write https://host/path or file:///path")
+        field.problem(format!("is not a URL: {err}"), "use https://host/path or file:///path")
     })?;
     if !matches!(url.scheme(), "https" | "http" | "file") {
         return Err(field.problem("the URL's scheme is not supported", "use https, http or file"));
     }
     if !url.username().is_empty() || url.password().is_some() {
         return Err(field.problem(
-            "the URL holds a user name or a password, which would end up in logs",
-            "use a URL without them, or put the file on the share and write file:///path",
+            "the URL contains a user name or a password, which would end up in logs",
+            "use a URL without them, or put the file on the share and use file:///path",
         ));
     }
     if url.scheme() == "file" && url.host().is_some() {
-        return Err(field.problem("the file URL names a host", "write file:///path, with three slashes"));
+        return Err(field.problem("the file URL contains a host", "use file:///path, with three slashes"));
     }
     Ok(url)
 }
 
 /// Parses a digest in the format that `sha256sum` prints.
 pub(super) fn sha256(field: &Field<'_>) -> Result<Sha256, Problem> {
-    field.parse("write what `sha256sum FILE` prints")
+    field.parse("use the digest printed by `sha256sum FILE`")
 }

@@ -37,7 +37,7 @@ pub(super) fn see(kernel: &dyn Mounter, mountpoint: &Path) -> Result<Seen, Fault
     })
 }
 
-/// Detaches `dead` if it is still the current mount, then mounts `request`. Any other mount that has appeared at the
+/// Detaches `dead_mount` if it is still current, then mounts `request`. Any other mount that has appeared at the
 /// mountpoint is left alone, and the next check evaluates it.
 pub(super) fn mount(
     kernel: &dyn Mounter,

@@ -56,10 +56,10 @@ impl Request {
             Fault::new(Reason::ShareMountFailed, message)
         };
         if data.expose().len() > DATA_MAX {
-            return Err(fault(&format!("are longer than the {DATA_MAX} bytes that mount(2) takes")));
+            return Err(fault(&format!("exceed the {DATA_MAX}-byte limit of mount(2)")));
         }
         if CStr::from_bytes_with_nul(data.expose().as_bytes()).is_err() {
-            return Err(fault("hold a NUL byte"));
+            return Err(fault("contain a NUL byte"));
         }
         Ok(Self { source: source(share), target: share.mountpoint.clone(), flags, data })
     }

@@ -120,7 +120,7 @@ impl ShareDir {
 
     /// Checks that the file system responds, with a `statfs` and one directory read.
     pub fn probe(&self) -> Result<(), DirError> {
-        rustix::fs::fstatfs(&self.fd).map_err(|source| failed("ask", &self.path, source))?;
+        rustix::fs::fstatfs(&self.fd).map_err(|source| failed("statfs", &self.path, source))?;
         let list = |source| failed("list", &self.path, source);
         let mut entries = Dir::read_from(&self.fd).map_err(list)?;
         entries.read().transpose().map_err(list)?;
@@ -159,7 +159,7 @@ pub fn create(path: &Path) -> Result<(), DirError> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|err| failed("make the directory", path, raw(&err)))
+        .map_err(|err| failed("create the directory", path, raw(&err)))
 }
 
 /// Resolves symlinks, because mountinfo lists only canonical paths. This accesses the file systems along the path, but
@@ -232,6 +232,6 @@ mod tests {
             assert!(matches!(err, DirError::Io { source: Errno::XDEV, .. }), "{way}: {err:?}");
         }
         let root = ShareDir::plain(Path::new("/")).unwrap();
-        assert!(root.below(Path::new("proc")).is_err(), "another mount");
+        assert!(root.below(Path::new("proc")).is_err(), "should not cross into another mount");
     }
 }

@@ -65,24 +65,24 @@ pub fn mount_fault(share: &Share, address: SocketAddr, errno: Errno) -> Fault {
 /// Returns the cause of the failure, plus specific advice if the reason's default remedy is not enough.
 fn explain(reason: Reason, errno: Errno, share: &Share) -> (&'static str, Option<String>) {
     match reason {
-        Reason::ShareNoCifs => ("this kernel has no cifs file system", None),
+        Reason::ShareNoCifs => ("the kernel does not support CIFS", None),
         Reason::ShareWrongPassword => {
             let file = share.password_file.display();
             let advice =
-                format!("put the right password into {file}, and see that SMB is enabled for the user");
-            ("the server refuses this user or this password", Some(advice))
+                format!("put the correct password in {file}, and check that SMB is enabled for the user");
+            ("the server rejected the user name or password", Some(advice))
         }
-        Reason::ShareNotFound => ("the server has no such share, or the share no such directory", None),
-        Reason::SharePermission => ("this process may not mount", None),
-        Reason::ShareConnections => ("the server takes no more connections of this user", None),
-        Reason::ShareNoEncryption => ("the server does not encrypt, as share.options ask it to (seal)", None),
-        Reason::ShareUnreachable => ("the server drops the connection", None),
+        Reason::ShareNotFound => ("the share or directory does not exist on the server", None),
+        Reason::SharePermission => ("this process is not permitted to mount", None),
+        Reason::ShareConnections => ("the user has reached the server's connection limit", None),
+        Reason::ShareNoEncryption => ("the server does not support the encryption that `seal` in share.options requires", None),
+        Reason::ShareUnreachable => ("the connection to the server failed", None),
         _ if errno == Errno::INVAL => {
             let options = share.options.join(", ");
-            let advice = format!("look in dmesg for which of [{options}] it is (closetimeo needs Linux 6.0)");
-            ("the kernel does not take one of the options as given", Some(advice))
+            let advice = format!("run `dmesg` to see which of [{options}] was rejected (closetimeo needs Linux 6.0)");
+            ("the kernel rejected a mount option", Some(advice))
         }
-        _ => ("the kernel refused for another reason", None),
+        _ => ("unexpected error from the kernel", None),
     }
 }
 
@@ -109,7 +109,7 @@ pub fn look_fault(mount: &Mount, errno: Errno) -> Fault {
         _ => Reason::ShareDead,
     };
     let message = format!(
-        "{} ({}) is mounted at {} and answers {}",
+        "{} ({}) is mounted at {}, but accessing it fails with {}",
         mount.source,
         mount.fstype,
         mount.mountpoint.display(),
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn each_mount_errno_maps_to_a_reason_and_the_message_names_the_attempt() {
         for (errno, reason, hint) in [
-            (Errno::NODEV, "share_no_cifs", "cifs module"),
+            (Errno::NODEV, "share_no_cifs", "cifs kernel module"),
             (Errno::ACCESS, "share_wrong_password", "/etc/morpheus/storagebox.password"),
             (Errno::KEYREJECTED, "share_wrong_password", "EKEYREJECTED"),
             (Errno::KEYEXPIRED, "share_wrong_password", "EKEYEXPIRED"),
@@ -192,7 +192,7 @@ mod tests {
             (Errno::CONNREFUSED, "share_unreachable", "ECONNREFUSED"),
             (Errno::TIMEDOUT, "share_unreachable", "ETIMEDOUT"),
             (Errno::INVAL, "share_mount_failed", "[seal, closetimeo=0]"),
-            (Errno::AGAIN, "share_connections", "sub-account"),
+            (Errno::AGAIN, "share_connection_limit", "sub-account"),
             (Errno::OPNOTSUPP, "share_no_encryption", "`seal`"),
             (Errno::BADMSG, "share_mount_failed", "errno 74"),
         ] {
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(fault.reason, Reason::ShareDead);
         assert_eq!(
             fault.message,
-            "//box.example/backup (cifs) is mounted at /mnt/forest and answers EHOSTDOWN"
+            "//box.example/backup (cifs) is mounted at /mnt/forest, but accessing it fails with EHOSTDOWN"
         );
         assert_eq!(look_fault(&mount, Errno::ACCESS).reason, Reason::SharePermission);
         assert!(

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
     /// This caller's job, or one ahead of it, has not finished in time.
-    #[error("{what} has not come back for {:.1?}", since.elapsed())]
+    #[error("{what} has been blocked for {:.1?}", since.elapsed())]
     Hung { what: String, since: Instant },
     #[error("{what} panicked: {message}")]
     Panicked {
@@ -31,7 +31,7 @@ pub enum LaneError {
         what: String,
         message: String,
     },
-    #[error("failed to start the thread {lane}")]
+    #[error("failed to start I/O worker thread {lane}")]
     Thread { lane: String, source: io::Error },
 }
 
@@ -72,14 +72,14 @@ impl Lane {
         Self { name: name.to_owned(), turn: Arc::default(), running: Arc::default(), thread: Jobs::default() }
     }
 
-    /// Waits up to `bound` for the worker to become idle, and returns whether it did. Used to let a job finish before
+    /// Waits up to `max_wait` for the worker to become idle, and returns whether it did. Used to let a job finish before
     /// shutdown. Cancel safe.
     pub async fn idle(&self, bound: Duration) -> bool {
         timeout(bound, self.turn.lock()).await.is_ok()
     }
 
-    /// Runs `job` on the worker thread and waits for at most `deadline`, including the time spent in the queue. `what`
-    /// describes the job in errors, for example "reading /mnt/forest".
+    /// Runs `job` on the worker thread and waits for at most `max_wait`, including the time spent in the queue.
+    /// `description` names the job in errors, for example "reading /mnt/forest".
     ///
     /// Cancel safe: a job that has started runs to completion even if its caller is dropped.
     ///
@@ -107,7 +107,7 @@ impl Lane {
         match timeout_at(running.until, result).await {
             Ok(Ok(Ok(value))) => Ok(value),
             Ok(Ok(Err(panic))) => Err(panicked(what, panic.as_ref())),
-            Ok(Err(_)) => Err(panicked(what, &"its result was lost")),
+            Ok(Err(_)) => Err(panicked(what, &"the job exited without a result")),
             Err(_) => Err(running.hung()),
         }
     }

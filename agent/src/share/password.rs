@@ -22,19 +22,19 @@ pub fn read(path: &Path) -> Result<Secret, Fault> {
         Fault::new(Reason::SharePasswordFile, message)
     };
     let text = private_text(path, LONGEST + 3).map_err(|problem| match problem.as_str() {
-        "is missing" => fault("is missing: write the password into it, mode 0600"),
+        "is missing" => fault("is missing: create it with mode 0600 and write the password to it"),
         problem => fault(problem),
     })?;
     let line = text.expose().strip_suffix('\n').unwrap_or(text.expose());
     let line = line.strip_suffix('\r').unwrap_or(line);
     if line.is_empty() {
-        return Err(fault("is empty: write the password into it"));
+        return Err(fault("is empty: write the password to it"));
     }
     if line.len() > LONGEST {
-        return Err(fault(&format!("holds more than the {LONGEST} bytes that cifs takes")));
+        return Err(fault(&format!("exceeds the CIFS password limit of {LONGEST} bytes")));
     }
     if line.contains(['\0', '\n']) {
-        return Err(fault("does not hold one line of text"));
+        return Err(fault("must contain exactly one line of text"));
     }
     Ok(line.into())
 }
@@ -100,10 +100,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let missing = read(&dir.path().join("no")).unwrap_err();
         assert!(missing.message.contains("is missing"), "{missing}");
-        assert!(read(dir.path()).unwrap_err().message.contains("not a plain file"));
+        assert!(read(dir.path()).unwrap_err().message.contains("not a regular file"));
         let fifo = dir.path().join("fifo");
         let mode = rustix::fs::Mode::from_raw_mode(0o600);
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, mode, 0).unwrap();
-        assert!(read(&fifo).unwrap_err().message.contains("not a plain file"));
+        assert!(read(&fifo).unwrap_err().message.contains("not a regular file"));
     }
 }

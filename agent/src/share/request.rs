@@ -39,13 +39,13 @@ pub async fn ask(socket: &Path) -> Result<String, Fault> {
         Ok::<_, std::io::Error>(text)
     };
     let silent = |why: String| {
-        let message = format!("nobody mounts the share: {} {why}", socket.display());
-        Fault::new(Reason::ShareMountFailed, message).advise("see `systemctl status forest-share.service`")
+        let message = format!("request to the mount helper at {} failed: {why}", socket.display());
+        Fault::new(Reason::ShareMountFailed, message).advise("check `systemctl status forest-share.service`")
     };
     let text = match timeout(PATIENCE, asked).await {
         Ok(Ok(text)) => text,
-        Ok(Err(err)) => return Err(silent(format!("cannot be asked: {err}"))),
-        Err(_) => return Err(silent(format!("does not answer within {} s", PATIENCE.as_secs()))),
+        Ok(Err(err)) => return Err(silent(err.to_string())),
+        Err(_) => return Err(silent(format!("timed out after {} s", PATIENCE.as_secs()))),
     };
     match serde_json::from_slice(&text) {
         Ok(Answer::Mounted(what)) => Ok(what),
@@ -53,7 +53,7 @@ pub async fn ask(socket: &Path) -> Result<String, Fault> {
             let reason = Reason::of_code(&reason).unwrap_or(Reason::ShareMountFailed);
             Err(Fault { reason, message, advice, public })
         }
-        Err(err) => Err(silent(format!("gives no answer: {err}"))),
+        Err(err) => Err(silent(format!("invalid response: {err}"))),
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test]
     async fn result_and_fault_reach_the_requester_unchanged() {
-        assert_eq!(told(Some(Ok("it is there".into()))).await, Ok("it is there".into()));
+        assert_eq!(told(Some(Ok("mounted".into()))).await, Ok("mounted".into()));
         let fault = Fault::new(Reason::ShareWrongPassword, "no").advise("another").withhold("hidden");
         assert_eq!(told(Some(Err(fault.clone()))).await, Err(fault));
     }

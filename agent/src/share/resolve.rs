@@ -30,7 +30,7 @@ impl Resolver for SystemResolver {
 }
 
 /// Returns the addresses of `host`, IPv6 first and otherwise in the resolver's order. An IP literal is returned without
-/// a lookup. The resolver runs on the I/O worker `lane`, so a hung name service costs only one thread.
+/// a lookup. The resolver runs on the I/O `worker`, so a hung name service costs only one thread.
 ///
 /// # Errors
 /// Fails with `share_name_not_resolved` if the lookup fails, times out or returns no address.
@@ -45,7 +45,7 @@ pub async fn addresses(
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let fault = |why: &str| {
-        let message = format!("the name {host} in share.source has no address: {why}");
+        let message = format!("failed to resolve {host} from share.source: {why}");
         Fault::new(Reason::ShareNameNotResolved, message)
     };
     let name = host.to_owned();
@@ -56,7 +56,7 @@ pub async fn addresses(
         .map_err(|err| fault(&chain(&err)))?;
     let addresses = in_order(answer);
     if addresses.is_empty() {
-        return Err(fault("the answer is empty"));
+        return Err(fault("the lookup returned no addresses"));
     }
     Ok(addresses)
 }

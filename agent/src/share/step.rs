@@ -81,7 +81,7 @@ impl ShareStep {
             kernel,
             resolver,
             limits,
-            looks: Lane::new("share-look"),
+            looks: Lane::new("share-probe"),
             names: Lane::new("share-resolve"),
             mounts: Lane::new("share-mount"),
         }
@@ -112,7 +112,7 @@ impl ShareStep {
         let cause = match timeout(patience, self.reach()).await {
             Ok(Ok(())) => return hung,
             Ok(Err(cause)) => cause,
-            Err(_) => self.unreachable(&[format!("no answer within {patience:?}")]),
+            Err(_) => self.unreachable(&[format!("timed out after {patience:?}")]),
         };
         Fault { message: format!("{}: {}", hung.message, cause.message), ..cause }
     }
@@ -121,7 +121,7 @@ impl ShareStep {
     async fn stands(&self) -> bool {
         let (kernel, mountpoint) = (Arc::clone(&self.kernel), self.share.mountpoint.clone());
         let job = move || kernel.mount_at(&mountpoint);
-        let mounted = self.mounts.run("reading the table of mounts", self.limits.connect, job).await;
+        let mounted = self.mounts.run("reading the mount table", self.limits.connect, job).await;
         matches!(mounted, Ok(Ok(mount)) if self.is_ours(&mount))
     }
 
@@ -204,7 +204,7 @@ impl ShareStep {
     pub async fn preflight(&self) -> Result<(), Fault> {
         self.password().await?;
         let kernel = Arc::clone(&self.kernel);
-        let known = self.mounts.run("asking for cifs", self.limits.look, move || kernel.has_cifs()).await;
+        let known = self.mounts.run("checking for CIFS support", self.limits.look, move || kernel.has_cifs()).await;
         let known = known.map_err(|err| self.lane_fault(&err))?;
         let mut refused = Vec::new();
         for address in self.addresses().await? {
@@ -219,7 +219,7 @@ impl ShareStep {
         Err(self.unreachable(&refused))
     }
 
-    /// Opens the directory `below` the share's root as a descriptor with a verified mount. An empty path opens the
+    /// Opens the directory `subdir` under the share's root as a descriptor with a verified mount. An empty path opens the
     /// root.
     ///
     /// # Errors
@@ -242,14 +242,14 @@ impl ShareStep {
 
     async fn see(&self) -> Result<Seen, Fault> {
         let (kernel, share) = (Arc::clone(&self.kernel), Arc::clone(&self.share));
-        let what = format!("a look at {}", self.share.mountpoint.display());
+        let what = format!("probing {}", self.share.mountpoint.display());
         self.looks
             .run(&what, self.limits.look, move || blocking::see(kernel.as_ref(), &share.mountpoint))
             .await
             .map_err(|err| self.lane_fault(&err))?
     }
 
-    /// Tries to mount from each address in turn. `dead` is the agent's dead mount, which is detached only once the
+    /// Tries to mount from each address in turn. `dead_mount` is the agent's own mount, which is detached only once the
     /// server accepts a connection.
     async fn mount(&self, dead: Option<Mount>) -> Result<(), Fault> {
         let password = self.password().await?;
@@ -300,7 +300,7 @@ impl ShareStep {
         match timeout(self.limits.connect, TcpStream::connect(address)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(err)) => Err(format!("{address}: {err}")),
-            Err(_) => Err(format!("{address}: no answer within {:?}", self.limits.connect)),
+            Err(_) => Err(format!("{address}: timed out after {:?}", self.limits.connect)),
         }
     }
 
@@ -322,32 +322,32 @@ impl ShareStep {
     fn not_mounted(&self) -> Fault {
         let mountpoint = self.share.mountpoint.display();
         let message =
-            format!("nothing is mounted at {mountpoint}; {} belongs there", cifs::source(&self.share));
+            format!("nothing is mounted at {mountpoint} (expected {})", cifs::source(&self.share));
         Fault::new(Reason::ShareNotMounted, message)
     }
 
     fn left_alone(&self, mount: &Mount, errno: Errno) -> Fault {
         let fault = errno::look_fault(mount, errno);
         let advice = if self.is_ours(mount) {
-            format!("give user {} the right to read and write there", self.share.username)
+            format!("grant user {} read and write access to the share", self.share.username)
         } else {
-            "the agent did not mount it and leaves it alone; unmount it".to_owned()
+            "unmount it manually, because the agent did not mount it".to_owned()
         };
         let mountpoint = mount.mountpoint.display();
-        fault.advise(format!("{advice} (umount -l {mountpoint}: it is mounted anew)"))
+        fault.advise(format!("{advice} (after `umount -l {mountpoint}`, the agent mounts the share again)"))
     }
 
     fn unreachable(&self, refused: &[String]) -> Fault {
         let port = cifs::port(&self.share);
         let message = format!(
-            "no address of {} answers for {} (user {}): {}",
+            "failed to connect to {} for share {} (user {}): {}",
             self.share.host,
             cifs::source(&self.share),
             self.share.username,
             refused.join("; ")
         );
         Fault::new(Reason::ShareUnreachable, message)
-            .advise(format!("let TCP {port} out to it, and enable SMB there"))
+            .advise(format!("allow outbound TCP port {port} to the server, and enable SMB on it"))
     }
 }
 

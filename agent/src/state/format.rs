@@ -87,11 +87,11 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
             stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("no answer within {} s", CHECK_TIMEOUT.as_secs()),
+        Err(_) => format!("check-state timed out after {} s", CHECK_TIMEOUT.as_secs()),
     };
     let message = format!("{} cannot read the state in {} ({cause})", binary.display(), state_dir.display());
     let advice =
-        format!("the running agent stays; upgrade to a forest-agent that reads state format {VERSION}");
+        format!("upgrade to a forest-agent that reads state format {VERSION}; the current agent keeps running");
     Err(Fault::new(Reason::StateFormat, message).advise(advice))
 }
 

@@ -27,7 +27,7 @@ fn golden<T: Kept>(name: &str, text: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (file, path) = (StateFile::<T>::new(&settings(dir.path())), dir.path().join(name));
     fs::write(&path, text).unwrap();
-    let said = file.look().unwrap().unwrap_or_else(|| panic!("{name} is not understood"));
+    let said = file.look().unwrap().unwrap_or_else(|| panic!("failed to parse {name}"));
     file.remove().unwrap();
     assert!(file.look().unwrap().is_none());
     file.write(&said).unwrap();
@@ -39,7 +39,7 @@ fn golden<T: Kept>(name: &str, text: &str) {
 
 #[test]
 fn state_files_match_the_current_format_version() {
-    golden::<Marker>("cluster.json", r#"{"founding":"NKhIHEz8XFfU","phase":"member"}"#);
+    golden::<Marker>("cluster.json", r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#);
     golden::<Limits>("limits.json", r#"{"max_memory":4294967296,"max_file":52159315968}"#);
     golden::<Twin>("store.json", r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#);
     golden::<Twin>(
@@ -59,11 +59,11 @@ fn state_files_match_the_current_format_version() {
     );
     golden::<Restart>("restart.json", r#"{"engine":750,"witness":null}"#);
     golden::<Journal>(
-        "take-over.json",
+        "store-import.json",
         r#"{"forest_id":"grove","node_id":"grove-node-1","begun":"2026-11-22T20:16:55Z","ended":null,"stage":"reading","aside":"","streams":[],"left_behind":["old"]}"#,
     );
-    golden::<started::Note>("engine-started.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
-    golden::<Behind>("engine-behind.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
+    golden::<started::Note>("launch-digest.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
+    golden::<Behind>("pending-routes.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
     golden::<Note>("witness-credentials.json", r#"{"digest":"bf49678599c3ad34","stale":null}"#);
 }
 

@@ -31,7 +31,7 @@ pub struct AddressStep {
 }
 
 impl AddressStep {
-    /// Creates the step. It prefers the address in this node's entry in `known`, if there is one.
+    /// Creates the step. It prefers the address in this node's entry in `cached_registry`, if there is one.
     pub fn new(settings: &Arc<Settings>, known: Option<&Registry>) -> Self {
         let home = Home::at(known.and_then(|known| known_by(settings, known)));
         Self { settings: Arc::clone(settings), home: Arc::new(Mutex::new(home)) }
@@ -57,7 +57,8 @@ impl AddressStep {
                 let mut home = self.home.lock().unwrap_or_else(PoisonError::into_inner);
                 let choice = home.settle(&network, Instant::now(), is_starting()).map_err(|unfit| {
                     let message = format!(
-                        "`address: auto` found no address that other hosts could reach; there are only {unfit}"
+                        "`address: auto` found no address reachable by other hosts; rejected addresses: \
+                         {unfit}"
                     );
                     Fault::new(Reason::AddressNone, message)
                 })?;
@@ -73,12 +74,12 @@ fn placed(network: &Network, Choice { address, why }: Choice) -> (Place, String)
 
 /// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
 fn given(address: Address, peers: Vec<IpAddr>) -> (Place, String) {
-    let why = format!("{address}: given in agent.yaml");
+    let why = format!("{address}: set in agent.yaml");
     match kernel::network(peers) {
         Ok(network) => {
             // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
             let is_here = address.ip().is_loopback() || network.has(address);
-            let elsewhere = if is_here { "" } else { "; no interface of this machine has it" };
+            let elsewhere = if is_here { "" } else { ", but not assigned to any local interface" };
             placed(&network, Choice { address, why: why + elsewhere })
         }
         Err(err) => {
@@ -89,9 +90,10 @@ fn given(address: Address, peers: Vec<IpAddr>) -> (Place, String) {
 }
 
 fn unasked(err: &std::io::Error) -> Fault {
-    let message = format!("failed to ask the kernel for this machine's addresses (by netlink): {err}");
+    let message = format!("failed to list this machine's addresses over netlink: {err}");
     Fault::new(Reason::AddressNone, message)
-        .advise("let the agent open sockets of AF_NETLINK, as its unit does, or set `address` in agent.yaml")
+        .advise("allow the agent to open AF_NETLINK sockets, as the default systemd unit does, or set \
+             `address` in agent.yaml")
 }
 
 /// Returns the IP addresses of the other nodes.

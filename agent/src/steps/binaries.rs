@@ -113,15 +113,15 @@ impl Step for BinariesStep {
             match (is_there, download, step.files) {
                 (false, Some(download), _) => {
                     fetch(&step.copies, download, step.binary.clone()).await?;
-                    Ok(format!("fetched {}", step.binary.display()))
+                    Ok(format!("downloaded {}", step.binary.display()))
                 }
                 (true, _, Some(files)) => {
-                    let done = format!("the engine's files are in {}", files.dir().display());
+                    let done = format!("copied the engine's files to {}", files.dir().display());
                     let copied = step.copies.run("copying the engine's files", COPY, move || files.make_so());
                     copied.await.map_err(|err| Fault::new(Reason::EngineFiles, chain(&err)))??;
                     Ok(done)
                 }
-                _ => Ok("nothing to fetch".to_owned()),
+                _ => Ok("nothing to download".to_owned()),
             }
         }
         .boxed()
@@ -140,7 +140,7 @@ async fn fetch(copies: &Lane, download: Download, binary: PathBuf) -> Result<(),
 /// Returns the remedy for an unavailable share. No download is attempted then, because its failure would delay the next
 /// attempt.
 fn waits(share: &Path) -> String {
-    format!("bring the share at {} back, on which its download lies", share.display())
+    format!("restore the share at {}, because the binary is downloaded from it", share.display())
 }
 
 fn copy_file(source: &Path, download: &Download, target: &Path) -> Result<(), Fault> {

@@ -14,7 +14,7 @@ pub(super) async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
     let ended = spawn_blocking(work).await;
-    ended.unwrap_or_else(|err| Err(Fault::new(Reason::StateDir, format!("a step ended badly: {err}"))))
+    ended.unwrap_or_else(|err| Err(Fault::new(Reason::StateDir, format!("a reconcile step panicked or was cancelled: {err}"))))
 }
 
 /// Checks that files can be created in `dir`. If `dir` does not exist, its nearest existing ancestor is checked.
@@ -27,11 +27,11 @@ pub fn can_make(dir: &Path, reason: Reason) -> Result<(), Fault> {
     if !there.is_dir() {
         return Err(Fault::new(
             reason,
-            format!("{path} is no directory, so {} cannot be made", dir.display()),
+            format!("{path} is not a directory, so {} cannot be created", dir.display()),
         ));
     }
     rustix::fs::access(there, Access::WRITE_OK | Access::EXEC_OK).map_err(|err| {
-        let fault = Fault::new(reason, format!("{path} cannot be written: {err}"));
+        let fault = Fault::new(reason, format!("{path} is not writable: {err}"));
         if err == rustix::io::Errno::ACCESS { fault.advise(SUDO) } else { fault }
     })
 }

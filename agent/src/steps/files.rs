@@ -53,7 +53,7 @@ impl EngineFiles {
         match (self.due()?, self.share.as_ref().filter(|_| !has_share)) {
             (Some(fault), Some(share)) => {
                 let advice =
-                    format!("bring the share at {} back, on which the engine's files lie", share.display());
+                    format!("restore the share at {}, because the engine's files are copied from it", share.display());
                 Err(fault.advise(advice))
             }
             (due, _) => Ok(due),
@@ -67,11 +67,11 @@ impl EngineFiles {
         for file in &self.files {
             let path = self.dir.join(&file.path);
             if !stands(&path, file, group) {
-                return Ok(fault(format!("{} is not there as it should be yet", path.display())));
+                return Ok(fault(format!("engine file {} is missing or out of date", path.display())));
             }
         }
-        let strange = self.strangers().map_err(|err| failed("look at", &self.dir, &err))?;
-        Ok(strange.first().and_then(|path| fault(format!("{} is not wanted any more", path.display()))))
+        let strange = self.strangers().map_err(|err| failed("list", &self.dir, &err))?;
+        Ok(strange.first().and_then(|path| fault(format!("{} is no longer listed in engine.files", path.display()))))
     }
 
     /// Copies the desired files and deletes all others. Blocks, possibly on the share.
@@ -87,7 +87,7 @@ impl EngineFiles {
             true => fs::remove_dir_all(path),
             false => fs::remove_file(path),
         };
-        let strange = self.strangers().map_err(|err| failed("look at", &self.dir, &err))?;
+        let strange = self.strangers().map_err(|err| failed("list", &self.dir, &err))?;
         strange.iter().try_for_each(|path| gone(path).map_err(|err| failed("remove", path, &err)))
     }
 
@@ -103,9 +103,9 @@ impl EngineFiles {
         let source = file.source.display();
         let bytes = read(&file.source).map_err(|err| failed("read", &file.source, &err))?;
         if !is(&bytes, file) {
-            let message = format!("{source} is another file than the one whose sha256 agent.yaml has");
+            let message = format!("{source} does not match its sha256 in agent.yaml");
             return Err(Fault::new(Reason::EngineFiles, message)
-                .advise("put the right file there, or its sha256 into engine.files"));
+                .advise("restore the expected file, or update its sha256 in engine.files"));
         }
         let dir = path.parent().unwrap_or(&self.dir);
         let made = private_dir(dir).and_then(|()| match group {
@@ -162,7 +162,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn failed(what: &str, path: &Path, err: &io::Error) -> Fault {
-    Fault::new(Reason::EngineFiles, format!("cannot {what} {}: {err}", path.display()))
+    Fault::new(Reason::EngineFiles, format!("failed to {what} {}: {err}", path.display()))
 }
 
 #[cfg(test)]
@@ -188,9 +188,9 @@ mod tests {
         let at = |name: &str| dir.path().join("state/files").join(name);
         let wanted = files(&[("forest.yaml", "one"), ("scripts/a.lua", "one")]);
         assert!(wanted.due().unwrap().is_some());
-        assert!(wanted.make_so().unwrap_err().message.contains("cannot read"));
+        assert!(wanted.make_so().unwrap_err().message.contains("failed to read"));
         fs::write(&source, "other").unwrap();
-        assert!(wanted.make_so().unwrap_err().message.contains("is another file"));
+        assert!(wanted.make_so().unwrap_err().message.contains("does not match its sha256"));
         assert!(!at("forest.yaml").exists());
         fs::write(&source, "one").unwrap();
         wanted.make_so().unwrap();
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(fewer.due(), Ok(None));
         assert!(!at("scripts").exists());
         let none = files(&[]);
-        assert!(none.due().unwrap().unwrap().message.contains("not wanted"));
+        assert!(none.due().unwrap().unwrap().message.contains("no longer listed"));
         none.make_so().unwrap();
         assert!(!at("forest.yaml").exists());
     }

@@ -43,7 +43,7 @@ impl FirewallStep {
             return Wanted::Nothing("not managed: firewall.manage is false");
         }
         if seen.removed.is_some() {
-            return Wanted::Nothing("no rules: the node was taken out on purpose");
+            return Wanted::Nothing("no rules needed: the node was removed from the forest");
         }
         let registry = seen.registry.as_ref().map(|read| &read.registry);
         let policy = Policy::of(&self.settings, registry, seen.client_port);
@@ -79,7 +79,7 @@ impl FirewallStep {
             let fault = fault.withhold(Reason::FirewallDiffers.meaning().trim());
             return Looked::with(Ok(Look::Differs(fault)), facts);
         }
-        let stands = format!("{} rules stand as {}", found.rules(), self.keeper.tag());
+        let stands = format!("{} firewall rules installed as {}", found.rules(), self.keeper.tag());
         let result = self.keeper.unblocked(policy, own).await;
         Looked::with(result.map(|()| Look::Stands(stands)), facts)
     }
@@ -91,7 +91,7 @@ impl FirewallStep {
         }
         match self.keeper.is_there().await {
             Ok(true) => {
-                let message = format!("rules of this node stand as {}; {why}", self.keeper.tag());
+                let message = format!("this node's firewall rules are still installed as {} ({why})", self.keeper.tag());
                 Ok(Look::Differs(Fault::new(Reason::FirewallDiffers, message)))
             }
             Ok(false) => {
@@ -109,7 +109,7 @@ impl FirewallStep {
             Wanted::Rules(policy) => self.keeper.enforce(&policy).await,
             Wanted::Nothing(_) => {
                 self.keeper.take_out().await?;
-                Ok(format!("took out the rules known as {}", self.keeper.tag()))
+                Ok(format!("removed the firewall rules installed as {}", self.keeper.tag()))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Step `front`: runs the ingress server while any external client has a key, and stops it otherwise.
+//! Step `ingress`: runs the ingress server while any external client has a key, and stops it otherwise.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -90,7 +90,7 @@ enum Deed {
 }
 
 impl FrontStep {
-    /// Creates the step. `program` is the same binary that the witness uses.
+    /// Creates the step. `binary` is the same binary that the witness uses.
     pub fn new(
         settings: Arc<Settings>,
         program: ServerProgram,
@@ -119,20 +119,22 @@ impl FrontStep {
         };
         let clients = secrets.clients();
         if seen.removed.is_some() {
-            return Ok(Wanted::Nobody("the node was taken out on purpose"));
+            return Ok(Wanted::Nobody("the node was removed from the forest"));
         }
         if clients.users.is_empty() {
-            return Ok(Wanted::Nobody("no client from outside has a key"));
+            return Ok(Wanted::Nobody("no external users are configured"));
         }
         if self.settings.engine.kind == EngineKind::Nimsforest {
-            let fault = closed("clients from outside have keys, and beside NimsForest no server takes them");
-            return Err(fault.advise("morpheus user remove, or morpheus connect, which goes by ssh"));
+            let fault = closed("external users are configured, but a NimsForest forest does not support external clients");
+            return Err(fault.advise("remove the users with `morpheus user remove`, and use `morpheus connect` to connect over \
+                 ssh"));
         }
         let (Some(record), Some(place)) = (secrets.record(), seen.place()) else {
-            return Err(closed("the forest is not founded yet, or the node's address is not known"));
+            return Err(closed("cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
+                 address is unknown"));
         };
         let Some(tls) = self.certificates.for_clients(record, &place)? else {
-            let fault = closed("the forest has no certificate authority, by which clients would know it");
+            let fault = closed("cannot start the ingress server: the forest has no CA to issue its TLS certificate");
             return Err(fault.advise(NO_CA_REMEDY));
         };
         let plan = Plan {
@@ -151,7 +153,7 @@ impl FrontStep {
     fn compare(&self, seen: &Seen) -> Result<(Wanted, Verdict<Deed>), Fault> {
         let wanted = self.wanted(seen)?;
         let verdict = match &wanted {
-            Wanted::Unknown => Verdict::Stands("the forest's secrets were not read yet".to_owned()),
+            Wanted::Unknown => Verdict::Stands("the forest's secrets have not been read yet".to_owned()),
             Wanted::Nobody(why) => {
                 let is_told = matches!(self.memory().asked, Some(Want::Stop { .. }));
                 absent(seen.front, is_told, why)
@@ -162,7 +164,8 @@ impl FrontStep {
                 let is_prepared = fetches.is_none() && is_asked && way == Way::None && planned.is_written();
                 if way == Way::Replace && !self.has_turn(planned, seen) {
                     Verdict::Waits(closed(
-                        "the front is replaced once the nodes before this one have done so",
+                        "the ingress server restart is delayed so that the preceding nodes restart theirs \
+                         first",
                     ))
                 } else {
                     runs(seen.front, is_prepared, clients.users.len())
@@ -239,10 +242,10 @@ impl FrontStep {
         if answers {
             return Ok(());
         }
-        let log = self.settings.state_dir.join("log/front.log");
-        let words = last_words(&log).map(|words| format!("; its last words: {words}")).unwrap_or_default();
-        let message = format!("the front takes no clients at {at}{words}");
-        Err(closed(&message).advise(format!("look at {}", log.display())))
+        let log = self.settings.state_dir.join("log/ingress.log");
+        let words = last_words(&log).map(|words| format!("; last logged error: {words}")).unwrap_or_default();
+        let message = format!("the ingress server is not accepting clients at {at}{words}");
+        Err(closed(&message).advise(format!("check the log {}", log.display())))
     }
 
     async fn make_so(self, seen: Seen) -> Result<String, Fault> {
@@ -258,7 +261,7 @@ impl FrontStep {
             (Wanted::Unknown, Verdict::Due(..)) => Ok("nothing to do".to_owned()),
             (Wanted::Nobody(why), Verdict::Due(..)) => {
                 self.want(Want::Stop { reason: why.to_owned() });
-                Ok(format!("the front is to stop: {why}"))
+                Ok(format!("stopping the ingress server: {why}"))
             }
             (Wanted::Run(planned, clients), Verdict::Due(..)) => self.run(*planned, &clients, &seen).await,
         }
@@ -267,7 +270,7 @@ impl FrontStep {
     async fn run(&self, planned: Planned, clients: &Clients, seen: &Seen) -> Result<String, Fault> {
         if seen.front.active && seen.front.pid.is_none() {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
-            return Err(Fault::new(Reason::OutsideClosed, "the front starts, and then hears what is new"));
+            return Err(Fault::new(Reason::OutsideClosed, "waiting for the ingress server to start before updating its configuration"));
         }
         self.program.fetch(seen).await?;
         let (step, known, pid) = (self.clone(), planned.clone(), seen.front.pid);
@@ -284,7 +287,7 @@ impl FrontStep {
         self.want(Want::Run(planned.command.clone()));
         match (way, seen.front.pid) {
             (Way::Reload, Some(pid)) => {
-                reload(pid, &self.settings.state_dir.join("log/front.log")).await?;
+                reload(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
             }
             (Way::Replace, Some(pid)) => {
                 // These are one-off requests, so they are not remembered as the desired state. The next process starts
@@ -298,7 +301,7 @@ impl FrontStep {
         // Delete the draft last. If the agent dies before this, the leftover draft marks the update as incomplete.
         drop(draft);
         self.memory().read = Some(planned.text);
-        Ok(format!("the front lets in {}", users(clients.users.len())))
+        Ok(format!("configured the ingress server for {}", users(clients.users.len())))
     }
 }
 
@@ -313,9 +316,9 @@ fn makes_sense(clients: &Clients) -> Result<(), Fault> {
     }
     let names = clients.unreadable.join(", ");
     let fault = closed(&format!(
-        "among the clients from outside these entries make no sense, and let nobody in: {names}"
+        "these external users have invalid entries and cannot connect: {names}"
     ));
-    Err(fault.advise("morpheus user remove FOREST NAME, then user add"))
+    Err(fault.advise("run `morpheus user remove FOREST NAME`, then add the user again with `morpheus user add`"))
 }
 
 /// Returns the last error or fatal message in a server log.
@@ -336,17 +339,17 @@ fn absent(front: ChildView, is_told: bool, why: &str) -> Verdict<Deed> {
     if front == ChildView::default() || is_told && front.stopped {
         return Verdict::Stands(why.to_owned());
     }
-    Verdict::Due(Fault::new(Reason::OutsideClosed, format!("the front is to stop: {why}")), Deed::Stop)
+    Verdict::Due(Fault::new(Reason::OutsideClosed, format!("stopping the ingress server: {why}")), Deed::Stop)
 }
 
 fn runs(front: ChildView, is_prepared: bool, count: usize) -> Verdict<Deed> {
     let fault = |message| Fault::new(Reason::OutsideClosed, message);
     match front.pid {
         _ if !is_prepared || front.stopped => {
-            Verdict::Due(fault("the front has not heard yet whom it is to let in"), Deed::Run)
+            Verdict::Due(fault("the ingress server has not loaded the current users and configuration yet"), Deed::Run)
         }
         // The caller checks next whether the server responds.
-        _ => Verdict::Stands(format!("{} can come in from outside", users(count))),
+        _ => Verdict::Stands(format!("the ingress server accepts {}", users(count))),
     }
 }
 
@@ -382,14 +385,14 @@ mod tests {
     fn unneeded_ingress_server_is_stopped_even_if_a_previous_agent_started_it() {
         assert_eq!(deed(&absent(ChildView::default(), false, "")), None);
         assert_eq!(deed(&absent(LIVES, false, "")), Some(Deed::Stop));
-        assert_eq!(deed(&absent(LIVES, true, "")), Some(Deed::Stop), "it has not ended yet");
+        assert_eq!(deed(&absent(LIVES, true, "")), Some(Deed::Stop), "the server has not exited yet");
         assert_eq!(deed(&absent(ENDED, true, "")), None);
     }
 
     #[test]
     fn ingress_server_is_in_sync_once_it_has_loaded_its_configuration() {
         assert_eq!(deed(&runs(LIVES, false, 1)), Some(Deed::Run));
-        assert_eq!(deed(&runs(ENDED, true, 1)), Some(Deed::Run), "it was stopped before");
+        assert_eq!(deed(&runs(ENDED, true, 1)), Some(Deed::Run), "a stopped server must be started again");
         assert!(matches!(runs(LIVES, true, 1), Verdict::Stands(_)));
     }
 }

@@ -88,14 +88,15 @@ impl Kept {
             let complaint = put(&self.registry, text, 0o600).err().map(|err| chain(&err));
             let mut last = self.last();
             if let Some(complaint) = complaint.as_ref().filter(|_| last.complaint != complaint) {
-                tracing::warn!("{complaint}; a boot without the share would find nothing");
+                tracing::warn!("failed to cache the registry, so the node cannot boot without the share: {complaint}");
             }
             last.complaint = complaint;
         }
         if let (Some(since), None) = (removed, self.marker.since())
             && let Err(fault) = self.marker.note(since)
         {
-            tracing::warn!("{fault}; after a reboot without the share this node would start again");
+            tracing::warn!("failed to write the removal marker, so this removed node would start again after a \
+                 reboot without the share: {fault}");
         }
     }
 }

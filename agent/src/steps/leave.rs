@@ -92,12 +92,12 @@ impl LeaveStep {
                     Due::Settle(Box::new(intent))
                 }
                 Some(_) => Due::SettleLater,
-                None => Due::Nothing("the node is out of the forest"),
+                None => Due::Nothing("the node has left the forest"),
             };
         }
         let record = seen.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
         let (Some(record), Some(read)) = (record, &seen.registry) else {
-            return Due::Nothing("no forest is known to leave");
+            return Due::Nothing("nothing to do: the registry or the cluster record has not been read yet");
         };
         let nodes = seen.followed().names();
         let listed = record.leaving.as_ref().is_some_and(|leaving| {
@@ -127,33 +127,33 @@ impl LeaveStep {
         let (next, record) = match self.due(seen) {
             Due::Nothing(why) => return Ok(Look::Stands(why.to_owned())),
             Due::Settle(_) => {
-                return Ok(Look::Differs(leaving("the node is out of the forest; its store makes way")));
+                return Ok(Look::Differs(leaving("the node has left the forest; its store has not been moved aside yet")));
             }
-            Due::SettleLater => return Err(leaving("the node is out of the forest, and its engine ends")),
+            Due::SettleLater => return Err(leaving("the node has left the forest; waiting for its engine to stop")),
             Due::Go(go) => (go.next, go.record),
         };
         let node =
             record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
         match next {
             Next::Nothing => Ok(Look::Stands(match &record.leaving {
-                Some(leaving) => format!("{} leaves the forest", leaving.node),
-                None => "nobody leaves the forest".to_owned(),
+                Some(leaving) => format!("{} is leaving the forest", leaving.node),
+                None => "no node is leaving the forest".to_owned(),
             })),
             Next::Wait(wait) => Err(leaving(waits(&wait))),
             Next::Refuse(refusal) => {
                 let (reason, message) = refused(&refusal, self.settings.node.as_str());
                 Ok(Look::Differs(Fault::new(reason, message)))
             }
-            Next::Begin => Ok(Look::Differs(leaving("the node is to leave the forest"))),
-            Next::Move => Ok(Look::Differs(leaving("what lies on this node alone is moved to others"))),
-            Next::NoteStopped => Ok(Look::Differs(leaving("the engine has ended"))),
+            Next::Begin => Ok(Look::Differs(leaving("this node was asked to leave the forest"))),
+            Next::Move => Ok(Look::Differs(leaving("evacuating this node's streams to other nodes"))),
+            Next::NoteStopped => Ok(Look::Differs(leaving("the engine of the leaving node has stopped"))),
             Next::RemovePeer(name) => {
-                Ok(Look::Differs(leaving(format!("{name} is to go out of the meta group"))))
+                Ok(Look::Differs(leaving(format!("peer-remove of {name} from the meta group is pending"))))
             }
             Next::Bury(_) => {
-                Ok(Look::Differs(leaving(format!("the entry of {node} makes way for a tombstone"))))
+                Ok(Look::Differs(leaving(format!("replacing the registry entry of {node} with a tombstone"))))
             }
-            Next::Clear(_) => Ok(Look::Differs(leaving(format!("{node} has left")))),
+            Next::Clear(_) => Ok(Look::Differs(leaving(format!("{node} has left; its leave record has not been cleared yet")))),
         }
     }
 
@@ -162,7 +162,7 @@ impl LeaveStep {
         let due = off_thread(move || Ok(step.due(&known))).await?;
         let (next, intent, record) = match due {
             Due::Nothing(why) => return Ok(why.to_owned()),
-            Due::SettleLater => return Ok("the engine ends".to_owned()),
+            Due::SettleLater => return Ok("waiting for the engine to stop".to_owned()),
             Due::Settle(intent) => return off_thread(move || self.settle(*intent)).await,
             Due::Go(go) => (go.next, go.intent, go.record),
         };
@@ -173,28 +173,28 @@ impl LeaveStep {
             Next::Refuse(refusal) => self.refuse(&seen, intent, &record, &refusal).await,
             Next::Begin => {
                 self.change(&seen, move |secrets| secrets.begin_leaving(&node, Timestamp::now())).await?;
-                Ok("it is recorded that this node leaves".to_owned())
+                Ok("recorded that this node is leaving".to_owned())
             }
             Next::Move => self.empty(&seen, intent, &record).await,
             Next::NoteStopped => {
                 self.change(&seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopped)).await?;
-                Ok("it is recorded that this node's engine has ended".to_owned())
+                Ok("recorded that this node's engine has stopped".to_owned())
             }
             Next::RemovePeer(name) => {
                 let SysAt { at, sys, .. } = SysAt::of(&self.settings, &seen)
-                    .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no server here takes orders"))?;
+                    .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system account requests"))?;
                 let failed = |err: Unanswered| Fault::new(Reason::Leaving, err.to_string());
                 let api = self.link.lock().await.to(at, Some(&sys), ORDER).await.map_err(failed)?;
                 let leader = seen.view.group.as_ref().map_or("", |group| &group.leader);
                 self.remover.remove(&api, &name, leader, ORDER).await.map_err(failed)?;
-                Ok(format!("{name} is taken out of the meta group"))
+                Ok(format!("peer-removed {name} from the meta group"))
             }
             Next::Bury(gone) => {
                 let (forest, id) = (self.settings.forest.clone(), node_id(&gone)?);
                 let take_out =
                     move |registry: &_| registry::take_out(registry, &forest, &id, Timestamp::now());
                 self.registrar.change(dir(&seen)?, take_out).await?;
-                Ok(format!("{gone} is out of the registry"))
+                Ok(format!("removed {gone} from the registry"))
             }
             Next::Clear(gone) => {
                 let id = node_id(&gone)?;
@@ -219,7 +219,7 @@ impl LeaveStep {
         record: &Record,
         refusal: &Refusal,
     ) -> Result<String, Fault> {
-        let Some(mut intent) = intent else { return Ok("nobody asked to leave".to_owned()) };
+        let Some(mut intent) = intent else { return Ok("no leave was requested".to_owned()) };
         let (reason, mut message) = refused(refusal, self.settings.node.as_str());
         if *refusal == Refusal::LastNode {
             intent.lost = Mover::names(&self.settings).await;
@@ -235,7 +235,7 @@ impl LeaveStep {
         }
         let file = self.file.clone();
         off_thread(move || file.write(&intent)).await?;
-        Ok(format!("this node stays: {message}"))
+        Ok(format!("refused to leave the forest: {message}"))
     }
 
     /// Evacuates this node. When that is done, it steps down as meta leader and records that its engine should stop.
@@ -253,18 +253,18 @@ impl LeaveStep {
                     .collect::<Vec<_>>()
                     .join(", ");
                 let message =
-                    format!("these streams cannot be moved to a node that stays, and would be lost: {list}");
+                    format!("these streams cannot be moved to a remaining node and would be lost: {list}");
                 self.change(seen, move |secrets| secrets.stay(&node)).await?;
                 (intent.state, intent.message) = (State::Refused, message.clone());
                 intent.reason = Some(Reason::LeaveStreams.code().to_owned());
                 intent.lost = lost.into_iter().map(|(stream, _)| stream).collect();
                 self.keep(intent).await?;
-                Ok(format!("this node stays: {message}"))
+                Ok(format!("refused to leave the forest: {message}"))
             }
             Moved::Lost(lost) => {
                 intent.lost = lost.into_iter().map(|(stream, _)| stream).collect();
                 intent.emptied = true;
-                let message = format!("streams are lost by force: {}", intent.lost.join(", "));
+                let message = format!("forced leave: these streams will be lost: {}", intent.lost.join(", "));
                 self.keep(intent).await?;
                 self.change(seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopping)).await?;
                 Ok(message)
@@ -277,13 +277,13 @@ impl LeaveStep {
                     .is_some_and(|group| group.leader == self.settings.node.as_str()) =>
             {
                 mover.step_down(&self.settings, seen).await?;
-                Ok("this node gives up leading the meta group".to_owned())
+                Ok("this node stepped down as meta leader".to_owned())
             }
             Moved::All => {
                 intent.emptied = true;
                 self.keep(intent).await?;
                 self.change(seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopping)).await?;
-                Ok("nothing is left on this node that has to be kept".to_owned())
+                Ok("evacuation of this node is complete".to_owned())
             }
         }
     }
@@ -299,7 +299,7 @@ impl LeaveStep {
         OwnStore::new(&self.settings).forget()?;
         let aside = store::set_aside(&self.settings.engine.data_dir, "left")?;
         MarkerFile::new(&self.settings).remove()?;
-        let place = aside.map_or(String::new(), |path| format!("; its store lies in {}", path.display()));
+        let place = aside.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
         intent.state = State::Left;
         intent.message = format!("{} has left forest {}{place}", self.settings.node, self.settings.forest);
         self.file.write(&intent)?;
@@ -307,7 +307,7 @@ impl LeaveStep {
     }
 }
 
-/// Turns a quorum refusal into a wait until it has lasted for the timeout. `too_few` tracks when it began. Pure.
+/// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began. Pure.
 fn patiently(next: Next, too_few: &mut Option<Instant>, now: Instant) -> Next {
     if !matches!(next, Next::Refuse(Refusal::Quorum { .. })) {
         *too_few = None;
@@ -318,11 +318,11 @@ fn patiently(next: Next, too_few: &mut Option<Instant>, now: Instant) -> Next {
 }
 
 fn dir(seen: &Seen) -> Result<&ShareDir, Fault> {
-    seen.dir.as_deref().ok_or_else(|| leaving("the share's directory went away"))
+    seen.dir.as_deref().ok_or_else(|| leaving("the share directory is no longer available"))
 }
 
 fn node_id(text: &str) -> Result<NodeId, Fault> {
-    text.parse().map_err(|err| Fault::new(Reason::Leaving, format!("{text} is no node id: {err}")))
+    text.parse().map_err(|err| Fault::new(Reason::Leaving, format!("invalid node id {text}: {err}")))
 }
 
 fn leaving(message: impl Into<String>) -> Fault {
@@ -331,15 +331,15 @@ fn leaving(message: impl Into<String>) -> Fault {
 
 fn waits(wait: &Wait) -> String {
     match wait {
-        Wait::Registry => "to leave, registry and secrets have to be read".to_owned(),
-        Wait::Turn(node) => format!("{node} joins or leaves first"),
-        Wait::Votes => "those who stay have too few votes for now".to_owned(),
-        Wait::Leader => "the meta group has no leader for now".to_owned(),
-        Wait::Witness => "a node that stays is to have a witness in the group first".to_owned(),
-        Wait::OwnWitness(name) => format!("the witness {name} is to be out of the group first"),
-        Wait::Engine => "the engine lets its clients go and ends".to_owned(),
+        Wait::Registry => "waiting to read the registry and the secrets before leaving".to_owned(),
+        Wait::Turn(node) => format!("waiting for {node} to finish joining or leaving"),
+        Wait::Votes => "waiting for the remaining servers to have a quorum".to_owned(),
+        Wait::Leader => "waiting for a meta leader".to_owned(),
+        Wait::Witness => "waiting for a remaining node to add a witness to the meta group".to_owned(),
+        Wait::OwnWitness(name) => format!("waiting for witness {name} to be removed from the meta group"),
+        Wait::Engine => "waiting for the engine to finish lame duck mode and stop".to_owned(),
         Wait::Removal => {
-            "a node that stays is to take this one out of the group and of the registry".to_owned()
+            "waiting for a remaining node to remove this node from the meta group and the registry".to_owned()
         }
     }
 }
@@ -348,9 +348,10 @@ fn refused(refusal: &Refusal, node: &str) -> (Reason, String) {
     match refusal {
         Refusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
         Refusal::Quorum { alive, of, away } => {
-            let away = if away.is_empty() { String::new() } else { format!("; away: {}", away.join(", ")) };
+            let away = if away.is_empty() { String::new() } else { format!("; unreachable: {}", away.join(", ")) };
             let message =
-                format!("without {node}, {alive} of {of} votes would answer, too few to go on{away}");
+                format!("without {node}, the meta group would lose its quorum: only {alive} of {of} voters \
+                     would be reachable{away}");
             (Reason::LeaveQuorum, message)
         }
     }

@@ -54,8 +54,8 @@ impl NodeInfoStep {
         let path = self.path.display();
         let message = match self.due()? {
             None => return Ok(Look::Stands(path.to_string())),
-            Some((_, Some(err))) => format!("{path} is {err}; it is to be written anew"),
-            Some((_, None)) => format!("{path} does not say that this is {}", self.node),
+            Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
+            Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
         };
         Ok(Look::Differs(Fault::new(Reason::NodeInfoWrite, message)))
     }
@@ -71,7 +71,7 @@ impl NodeInfoStep {
         put(&self.path, text.as_bytes(), 0o644)
             .map_err(|err| Fault::new(Reason::NodeInfoWrite, chain(&err)))?;
         let path = self.path.display();
-        Ok(unusable.map_or_else(|| format!("wrote {path}"), |err| format!("wrote {path} anew: it was {err}")))
+        Ok(unusable.map_or_else(|| format!("wrote {path}"), |err| format!("rewrote {path} because it was invalid: {err}")))
     }
 }
 
@@ -105,7 +105,7 @@ impl DataDirStep {
         Self { path: settings.engine.data_dir.clone(), store: OwnStore::new(settings) }
     }
 
-    /// Checks the directory and the store's identity. `serves` says whether the engine is running.
+    /// Checks the directory and the store's identity. `is_engine_running` says whether the engine is running.
     fn compare(&self, serves: bool) -> Result<Look, Fault> {
         let there = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
@@ -113,7 +113,7 @@ impl DataDirStep {
         let marked = self.store.check()?;
         Ok(match there {
             Look::Stands(_) if serves && !marked => {
-                let message = format!("the store in {} bears no mark yet", self.path.display());
+                let message = format!("the store in {} has no identity marker yet", self.path.display());
                 Look::Differs(Fault::new(Reason::DataDir, message))
             }
             there => there,
@@ -125,21 +125,21 @@ impl DataDirStep {
         match std::fs::metadata(&self.path) {
             Ok(meta) if !meta.is_dir() => Err(Fault::new(
                 Reason::DataDir,
-                format!("{path} is no directory, so it cannot hold JetStream's data"),
+                format!("the JetStream data path {path} is not a directory"),
             )),
             Ok(_) => match rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK) {
                 Ok(()) => Ok(Look::Stands(path.to_string())),
                 Err(err) => {
-                    let fault = Fault::new(Reason::DataDir, format!("{path} cannot be written: {err}"));
+                    let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
                     // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
                     let closed = err == rustix::io::Errno::ROFS;
                     Err(if closed { fault.advise("run `forest-agent install` again") } else { fault })
                 }
             },
             Err(err) if err.kind() == io::ErrorKind::NotFound => {
-                Ok(Look::Differs(Fault::new(Reason::DataDir, format!("{path} is not there yet"))))
+                Ok(Look::Differs(Fault::new(Reason::DataDir, format!("{path} does not exist yet"))))
             }
-            Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to look at {path}: {err}"))),
+            Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to stat {path}: {err}"))),
         }
     }
 }
@@ -158,10 +158,10 @@ impl Step for DataDirStep {
             let made = parent_dir(&path).and_then(|()| private_dir(&path));
             made.map_err(|err| Fault::new(Reason::DataDir, chain(&err)))?;
             if seen.engine.pid.is_none() {
-                return Ok(format!("made {}", path.display()));
+                return Ok(format!("created {}", path.display()));
             }
             store.runs()?;
-            Ok(format!("marked the store in {}", path.display()))
+            Ok(format!("wrote the identity marker of the store in {}", path.display()))
         };
         off_thread(make).boxed()
     }
@@ -194,7 +194,7 @@ mod tests {
         assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
         std::fs::write(&path, "[]").unwrap();
         let said = step.act(Seen::default()).await.unwrap();
-        assert!(said.ends_with("anew: it was no object but a list"), "{said}");
+        assert!(said.ends_with("because it was invalid: expected a JSON object, found a list"), "{said}");
     }
 
     #[tokio::test]

@@ -68,7 +68,7 @@ pub struct Means<'a> {
 }
 
 /// Builds all steps for the daemon, in order, and also returns the I/O worker that updates the registry. The steps send
-/// the desired state of child processes to `wants`.
+/// the desired state of child processes to `supervisor_tx`.
 pub fn all(settings: &Arc<Settings>, means: Means<'_>, wants: &Wants) -> (Steps, Arc<Lane>) {
     let address = AddressStep::new(settings, means.kept.registry().as_deref());
     make(settings, means, wants, address, BinariesStep::new(settings))

@@ -54,7 +54,7 @@ mod tests {
         let locks = tempfile::tempdir().unwrap();
         let dir = locks.path().join("forest-agent");
         assert_eq!(of_machine(locks.path()).as_ref(), Some(&dir));
-        assert!(!dir.exists(), "nothing is made by looking");
+        assert!(!dir.exists(), "computing the path must not create the directory");
         assert_eq!(of_machine(&locks.path().join("nowhere")), None);
 
         std::fs::create_dir(&dir).unwrap();

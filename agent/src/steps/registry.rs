@@ -63,7 +63,7 @@ pub struct Claimed {
 }
 
 impl Registrar {
-    /// Creates the client. `reads` is the I/O worker shared by all checks, so a hung share blocks only one thread.
+    /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one thread.
     pub fn new(settings: Arc<Settings>, limits: Limits, reads: Arc<Lane>) -> Self {
         let queue = Arc::new(Queue::new(super::queue::path(&settings)));
         let instance = super::instance(&settings.state_dir).into();
@@ -117,7 +117,7 @@ impl Registrar {
         Err(restless())
     }
 
-    /// Writes this node's entry with the full update algorithm, and restores anything from `known` that the registry
+    /// Writes this node's entry with the full update algorithm, and restores anything from `cached` that the registry
     /// has lost. A missing registry is created only if the directory is certainly the right one.
     ///
     /// # Errors
@@ -148,7 +148,7 @@ impl Registrar {
     /// Repairs a corrupt registry without registering. Used before the forest's secrets are known.
     async fn settle(&self, dir: &ShareDir) -> Result<String, Fault> {
         let outcome = self.change(dir, |_| None).await?;
-        Ok(restored(&outcome).unwrap_or_else(|| "the registry is as it was".to_owned()))
+        Ok(restored(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
     }
 
     /// Applies `change` with the full update algorithm. A missing registry is not created.
@@ -207,7 +207,7 @@ impl Registrar {
                 registry::update_knowing(&door, &SystemClock, &owner, &limits, &options, known, change)?;
             let lost = action == Action::None && outcome != Outcome::Unchanged;
             let restored =
-                restored(&outcome).or_else(|| lost.then(|| "what it had lost was put back".to_owned()));
+                restored(&outcome).or_else(|| lost.then(|| "restored lost registry data from this node's cache".to_owned()));
             Ok(Claimed { action, entry, restored })
         };
         match self.updates.run(&what, deadline, job).await.map_err(|err| hung(&err))? {
@@ -257,16 +257,16 @@ fn restored(outcome: &Outcome) -> Option<String> {
     };
     Some(match &restored.quarantined {
         Some(name) => format!(
-            "the registry was corrupt; its last good copy was put back, and {name} keeps what stood there"
+            "restored the corrupt registry from its last good copy; the corrupt file was saved as {name}"
         ),
-        None => "the registry was missing; its last good copy was put back".to_owned(),
+        None => "restored the missing registry from its last good copy".to_owned(),
     })
 }
 
 /// Remedy that gives a cloned machine its own identity.
-const OF_ITS_OWN: &str = "switch one of the two off, or give the copy an identity of its own: on it, stop forest-agent, run \
-    `rm /etc/machine-id && systemd-machine-id-setup`, empty state_dir and engine.data_dir, and write another node_id \
-    into agent.yaml";
+const OF_ITS_OWN: &str = "shut down one of the two machines, or give the clone its own identity: on the clone, stop \
+     forest-agent, run `rm /etc/machine-id && systemd-machine-id-setup`, empty state_dir and \
+     engine.data_dir, and set a different node_id in agent.yaml";
 
 fn claim_fault(err: &ClaimError) -> Fault {
     // Hide the message from untrusted callers, because it contains other nodes' ids and addresses.
@@ -279,7 +279,8 @@ fn claim_fault(err: &ClaimError) -> Fault {
 
 fn restless() -> Fault {
     let message =
-        "more entries with this id or address than can be asked whether they live, or they come and go";
+        "failed to register: the registry entries with this node's id or address are too many to probe, \
+         or keep changing";
     Fault::new(Reason::EntryDiffers, message)
 }
 
@@ -289,7 +290,7 @@ pub struct RegistryStep {
 }
 
 impl RegistryStep {
-    /// Creates the step. The last good registry is cached in `kept`.
+    /// Creates the step. The last good registry is cached in `cache`.
     pub fn new(registrar: Registrar, kept: Kept) -> Self {
         Self { registrar, kept }
     }
@@ -306,7 +307,7 @@ impl Step for RegistryStep {
             let (Some(dir), Some(place)) = (&seen.dir, seen.place()) else {
                 return Err(Fault::new(
                     Reason::EntryMissing,
-                    "the share's directory or the address went away",
+                    "the share directory or the node's address is no longer available",
                 ));
             };
             if seen.secrets.is_none() {
@@ -321,7 +322,7 @@ impl Step for RegistryStep {
             };
             let restored = claimed.restored.map(|what| format!("; {what}")).unwrap_or_default();
             Ok(format!(
-                "the entry in {}: {}{restored}",
+                "updated this node's entry in {} (action: {}){restored}",
                 registrar.settings.registry.display(),
                 claimed.action.as_str()
             ))
@@ -334,7 +335,7 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
     let (Some(dir), Some(place)) = (&seen.dir, seen.place()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
-            "the share's directory or the address is not known yet",
+            "the share directory or the node's address is not available yet",
         ))
         .into();
     };
@@ -347,7 +348,7 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
         Err(ReadError::Missing(_)) if seen.secrets.is_none() && registrar.settings.share.is_none() => {
-            let message = "the registry waits for the forest's secrets, which come first";
+            let message = "waiting for the forest's secrets before creating the registry";
             return Looked::with(Err(Fault::new(Reason::SecretsMissing, message)), facts);
         }
         Err(err) => {
@@ -377,7 +378,8 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
         None if has_lost && seen.secrets.is_some() => {
             let path = registrar.settings.registry.display();
             let message = format!(
-                "{path} says less than it did: another program dropped what it does not know, or an old copy was put back"
+                "{path} has lost data: another program dropped keys it does not know, or an old copy was \
+                 restored"
             );
             Ok(Look::Differs(Fault::new(Reason::RegistryBehind, message)))
         }
@@ -389,7 +391,7 @@ async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
     })
 }
 
-/// Checks this node's entry in `registry`. `founded` says whether the forest's secrets exist.
+/// Checks this node's entry in `registry`. `is_bootstrapped` says whether the forest's secrets exist.
 async fn compare(
     registrar: &Registrar,
     registry: &Registry,
@@ -400,7 +402,7 @@ async fn compare(
     let look = match registrar.plan(registry, place).await {
         // Bootstrap first, because other nodes that see an entry assume that the forest's secrets exist.
         Ok((change, _)) if change.action == Action::Add && !founded => {
-            let message = "the entry waits for the forest's secrets, which come first";
+            let message = "waiting for the forest's secrets before registering this node";
             return Err(Fault::new(Reason::SecretsMissing, message));
         }
         Ok((change, _)) => {
@@ -422,7 +424,7 @@ async fn compare(
     {
         let path = settings.registry.display();
         let message =
-            format!("{path} has this node's entry, and does not know the forest {}", settings.forest);
+            format!("{path} has an entry for this node but no record of forest {}", settings.forest);
         return Err(Fault::new(Reason::ForestUnknown, message));
     }
     Ok(look)
@@ -435,7 +437,7 @@ fn unread(registrar: &Registrar, err: &ReadError) -> Result<Look, Fault> {
     match err {
         ReadError::Unreadable(_) => Err(fault),
         ReadError::Missing(_) if registrar.settings.share.is_none() => {
-            Ok(Look::Differs(fault.advise("wait: the agent makes it, or puts its last good copy back")))
+            Ok(Look::Differs(fault.advise("wait for the agent to create the registry or restore its last good copy")))
         }
         ReadError::Missing(_) | ReadError::Corrupt { .. } => Ok(Look::Differs(fault)),
     }
@@ -458,16 +460,16 @@ fn stands_or_differs(settings: &Settings, registry: &Registry, change: &Change) 
     let others = registry.entries(&settings.forest).len().saturating_sub(1);
     match &change.action {
         Action::None => Look::Stands(match others {
-            0 => format!("the entry stands in {path}, the only one of its forest"),
-            1 => format!("the entry stands in {path}, beside one other"),
-            others => format!("the entry stands in {path}, beside {others} others"),
+            0 => format!("registered in {path} as the forest's only node"),
+            1 => format!("registered in {path} with 1 other node"),
+            others => format!("registered in {path} with {others} other nodes"),
         }),
         Action::Add => Look::Differs(Fault::new(
             Reason::EntryMissing,
-            format!("{path} has no entry of {}", settings.node),
+            format!("{path} has no entry for {}", settings.node),
         )),
         Action::Update | Action::Replace(_) => {
-            let message = format!("the entry of {} in {path} is not as it should be", settings.node);
+            let message = format!("the entry for {} in {path} is out of date", settings.node);
             Look::Differs(Fault::new(Reason::EntryDiffers, message))
         }
     }

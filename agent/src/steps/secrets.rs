@@ -71,7 +71,7 @@ impl SecretsKeeper {
                 Err(err) => return Err(Fault::new(err.reason(), chain(&err))),
             };
             if let Some(since) = registry.tombstone(&settings.forest, &settings.node) {
-                let message = format!("{} was taken out on purpose at {since}", settings.node);
+                let message = format!("{} was removed from the forest at {since}", settings.node);
                 return Err(Fault::new(Reason::Removed, message));
             }
             let entries = registry.entries(&settings.forest);
@@ -83,7 +83,8 @@ impl SecretsKeeper {
                 SecretsDue::PutBack => Ok(kept.clone()),
                 SecretsDue::Refuse => {
                     let message = format!(
-                        "{} is gone, this node has no copy of it, and other nodes live by what it said",
+                        "{} is missing and this node has no cached copy; it cannot be regenerated because \
+                         other nodes use its credentials",
                         secrets::files(&settings.forest).file
                     );
                     Err(Fault::new(Reason::SecretsLost, message))
@@ -159,11 +160,11 @@ impl SecretsKeeper {
     async fn look(self, seen: Seen) -> Looked {
         let settings = &self.registrar.settings;
         if let Some(since) = &seen.removed {
-            let message = format!("{} was taken out on purpose at {since}", settings.node);
+            let message = format!("{} was removed from the forest at {since}", settings.node);
             return Err(Fault::new(Reason::Removed, message)).into();
         }
         let Some(dir) = &seen.dir else {
-            return Err(Fault::new(Reason::SecretsMissing, "the share's directory is not known yet")).into();
+            return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet")).into();
         };
         match self.read(dir).await {
             Ok(secrets) if secrets.record().is_some() => self.stands(secrets).await,
@@ -192,7 +193,7 @@ impl SecretsKeeper {
 
     fn missing(&self) -> Result<Look, Fault> {
         let file = secrets::files(&self.registrar.settings.forest).file;
-        Ok(Look::Differs(Fault::new(Reason::SecretsMissing, format!("{file} is not there yet"))))
+        Ok(Look::Differs(Fault::new(Reason::SecretsMissing, format!("{file} does not exist yet"))))
     }
 
     async fn stands(&self, secrets: Secrets) -> Looked {
@@ -202,12 +203,12 @@ impl SecretsKeeper {
         let is_kept = found == text.as_bytes();
         if !is_kept && Secrets::parse(&found).is_ok_and(|kept| secrets.recalled(&kept).is_some()) {
             let file = secrets::files(&self.registrar.settings.forest).file;
-            let message = format!("{file} is older than what this node keeps: an old copy was put back");
+            let message = format!("{file} is older than this node's cached copy: an old version was restored on the share");
             return Ok(Look::Differs(Fault::new(Reason::RegistryBehind, message))).into();
         }
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
         let read = SecretsRead { secrets, at: Some(Instant::now()), kept: is_kept };
-        let stands = Look::Stands(format!("the forest was founded by {founder}"));
+        let stands = Look::Stands(format!("the forest was bootstrapped by {founder}"));
         let looked = Looked::with(Ok(stands), vec![Fact::Secrets(Arc::new(read.clone()))]);
         if is_kept {
             return looked;
@@ -215,7 +216,7 @@ impl SecretsKeeper {
         looked.noting(move || match put(&kept, text.as_bytes(), 0o600) {
             Ok(()) => Ok(vec![Fact::Secrets(Arc::new(SecretsRead { kept: true, ..read }))]),
             Err(err) => {
-                tracing::warn!("{}; a boot without the share would find no credentials", chain(&err));
+                tracing::warn!("failed to cache the secrets, so a boot without the share would have no credentials: {}", chain(&err));
                 Ok(Vec::new())
             }
         })
@@ -252,11 +253,11 @@ impl Step for SecretsStep {
         let keeper = self.0.clone();
         async move {
             let Some(dir) = &seen.dir else {
-                return Err(Fault::new(Reason::SecretsMissing, "the share's directory went away"));
+                return Err(Fault::new(Reason::SecretsMissing, "the share directory is no longer available"));
             };
             Ok(match keeper.ensure(dir).await? {
-                true => "the forest's secrets are written".to_owned(),
-                false => "the forest's secrets are there already".to_owned(),
+                true => "wrote the forest's secrets".to_owned(),
+                false => "the forest's secrets already exist".to_owned(),
             })
         }
         .boxed()

@@ -53,7 +53,7 @@ impl ServerProgram {
             return Ok(());
         };
         let fetched = fetches.act(seen.clone()).await.map_err(of_server)?;
-        tracing::info!("{fetched}, a nats-server beside the engine");
+        tracing::info!("{fetched} (nats-server binary for the witness, ingress or standby server)");
         Ok(())
     }
 }
@@ -63,10 +63,11 @@ fn of_server(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },
         Reason::DownloadFailed => fault.advise(
-            "check witness.download.url or engine.server.download.url, and that this machine reaches it",
+            "check witness.download.url or engine.server.download.url, and that it is reachable from this \
+             machine",
         ),
         Reason::DownloadSha256 => fault.advise(
-            "check witness.download or engine.server.download: url and sha256 do not belong together",
+            "correct the url or sha256 in witness.download or engine.server.download so that they match",
         ),
         _ => fault,
     }

@@ -41,7 +41,7 @@ pub enum DirStep {
 }
 
 impl DirStep {
-    /// Creates the step for `settings`. A local directory is accessed through the I/O worker `lane`.
+    /// Creates the step for `settings`. A local directory is accessed through the I/O worker `io_worker`.
     pub fn new(settings: &Settings, lane: Arc<Lane>) -> Self {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         match &settings.share {
@@ -102,11 +102,11 @@ impl Step for DirStep {
             Self::Plain { path, lane } => {
                 let (path, lane) = (path.clone(), Arc::clone(lane));
                 async move {
-                    let what = format!("making {}", path.display());
+                    let what = format!("creating {}", path.display());
                     let shown = path.display().to_string();
                     let made = lane.run(&what, DEADLINE, move || ShareDir::plain(&path).map(drop)).await;
                     made.map_err(|err| hung(&err))?.map_err(|err| unreadable(&err))?;
-                    Ok(format!("made the directory {shown}"))
+                    Ok(format!("created directory {shown}"))
                 }
                 .boxed()
             }
@@ -126,7 +126,7 @@ async fn look_mounted(share: Arc<ShareStep>, below: PathBuf) -> Looked {
     };
     match share.open(&below).await {
         Ok(dir) => {
-            let detail = format!("{} at {} answers", look.mount.source, look.mount.mountpoint.display());
+            let detail = format!("{} is mounted at {} and responding", look.mount.source, look.mount.mountpoint.display());
             Looked::with(Ok(Look::Stands(detail)), vec![Fact::Dir(Arc::new(dir), Some(look.latency))])
         }
         Err(fault) => Looked::with(Err(fault), vec![Fact::NoDir]),
@@ -145,8 +145,8 @@ async fn look_plain(path: PathBuf, lane: Arc<Lane>) -> Looked {
         Ok(Ok(Some(dir))) => Looked::with(Ok(Look::Stands(shown)), vec![Fact::Dir(Arc::new(dir), None)]),
         Ok(Ok(None)) => {
             let fault =
-                Fault::new(Reason::RegistryMissing, format!("the directory {shown} is not there yet"));
-            let fault = fault.advise("wait: the agent makes it");
+                Fault::new(Reason::RegistryMissing, format!("directory {shown} does not exist yet"));
+            let fault = fault.advise("wait for the agent to create the directory");
             Looked::with(Ok(Look::Differs(fault)), vec![Fact::NoDir])
         }
         Ok(Err(err)) => Looked::with(Err(unreadable(&err)), vec![Fact::NoDir]),

@@ -66,10 +66,10 @@ impl StepName {
             Self::Registry => "registry",
             Self::Firewall => "firewall",
             Self::Leave => "leave",
-            Self::TakeOver => "take_over",
+            Self::TakeOver => "store_import",
             Self::Witness => "witness",
             Self::Engine => "engine",
-            Self::Front => "front",
+            Self::Front => "ingress",
         }
     }
 
@@ -180,7 +180,7 @@ pub trait Step: Send + Sync {
     /// Moves the actual state towards the desired state, and returns a description of what was done.
     fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>>;
 
-    /// Preflight check: reports problems that the agent would run into, without side effects. `due` says whether the
+    /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether the
     /// step has drifted.
     fn foresee(&self, seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
         drop((seen, due));

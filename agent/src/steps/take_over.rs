@@ -1,4 +1,4 @@
-//! Step `take_over`: reports a store import that is in progress or was interrupted. A separate command performs the
+//! Step `store_import`: reports a store import that is in progress or was interrupted. A separate command performs the
 //! import.
 
 use forest_core::reason::Reason;
@@ -28,7 +28,7 @@ impl Step for TakeOverStep {
         let file = self.file.clone();
         let look = off_thread(move || match file.read()?.and_then(|journal| journal.unfinished()) {
             Some(message) => Err(Fault::new(Reason::TakingOver, message)),
-            None => Ok(Look::Stands("no store is being taken over".to_owned())),
+            None => Ok(Look::Stands("no store import is in progress".to_owned())),
         });
         look.map(Looked::from).boxed()
     }

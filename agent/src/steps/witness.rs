@@ -67,7 +67,7 @@ struct Compared {
 }
 
 impl WitnessStep {
-    /// Creates the step. `program` is the witness's binary.
+    /// Creates the step. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
         settings: Arc<Settings>,
@@ -102,7 +102,7 @@ impl WitnessStep {
             run: Run::default(),
         };
         if seen.removed.is_some() {
-            let verdict = absent(&found, "the node was taken out on purpose");
+            let verdict = absent(&found, "the node was removed from the forest");
             return Ok(Compared { situation: None, verdict, has_read: false });
         }
         let situation = Situation::of(&self.settings, seen)?;
@@ -112,7 +112,7 @@ impl WitnessStep {
             plan => *plan == WitnessPlan::Absent,
         };
         let verdict = if situation.is_alone_for_good(&self.settings) {
-            absent(&found, "a standalone store needs no witness")
+            absent(&found, "a standalone server needs no witness")
         } else {
             if let WitnessPlan::Run(duty) = plan {
                 found.run = self.found(&situation, seen, duty)?;
@@ -122,7 +122,7 @@ impl WitnessStep {
         Ok(Compared { situation: Some(situation), verdict, has_read })
     }
 
-    /// Collects the actual state that matters for running the witness `duty`.
+    /// Collects the actual state that matters for running the witness `assignment`.
     fn found(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<Run, Fault> {
         if let Some(fault) = self.program.due(seen)? {
             return Ok(Run { program: Some(fault), ..Run::default() });
@@ -148,7 +148,7 @@ impl WitnessStep {
     /// Returns the witness's launch spec and a digest of its credentials and certificate.
     fn planned(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<(Planned, String), Fault> {
         let (Some(record), Some(address)) = (&situation.record, seen.address) else {
-            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets or the address went away"));
+            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets or the node's address are no longer available"));
         };
         let binary = self.program.path.clone()?;
         let (settings, tls) = (&*self.settings, self.certificates.current(record, address)?);
@@ -218,32 +218,32 @@ impl WitnessStep {
             (Deed::DeleteStores, _) => {
                 let settings = Arc::clone(&self.settings);
                 off_thread(move || witness::delete_stores(&settings)).await?;
-                Ok("nothing is left of the witnesses that were here".to_owned())
+                Ok("deleted the stores of this node's previous witnesses".to_owned())
             }
             (Deed::Replace(pid), _) if self.has_read(&seen, pid).await => {
-                Ok(format!("the witness (pid {pid}) has read its new certificate"))
+                Ok(format!("the witness (pid {pid}) reloaded its certificate"))
             }
             (Deed::Replace(pid), _) => {
                 // This is a one-off request, so it is not remembered as the desired state.
                 let _ = self.wants.send((ChildName::Witness, Want::Replace { pid }));
-                Ok(format!("the witness (pid {pid}) makes way for the next"))
+                Ok(format!("restarting the witness (pid {pid})"))
             }
             (Deed::ClearStrays(name), _) => self.clear_strays(&seen, &name).await,
             (Deed::Take, _) => {
                 self.record(&seen, move |secrets| secrets.take_witness(&node)).await?;
-                Ok("this node keeps the witness now".to_owned())
+                Ok("assigned the witness to this node".to_owned())
             }
             (Deed::FallBack(partner), _) => {
                 self.record(&seen, move |secrets| secrets.fall_back(&node, partner.as_deref())).await?;
-                Ok("no partner is waited for any more".to_owned())
+                Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
             (Deed::Retire(name), _) => {
-                let done = format!("the witness {name} is to go");
+                let done = format!("marked witness {name} as retiring");
                 self.record(&seen, move |secrets| secrets.retire_witness(&name)).await?;
                 Ok(done)
             }
             (Deed::Discharge(name), _) => {
-                let done = format!("the witness {name} is discharged");
+                let done = format!("removed the assignment of witness {name}");
                 self.record(&seen, move |secrets| {
                     secrets.discharge_witness(&name).or_else(|| secrets.discharge_left_witness(&name))
                 })
@@ -273,7 +273,7 @@ impl WitnessStep {
         match reload(pid, &log).await.and_then(|()| note.has_read(&witness::file(&self.settings))) {
             Ok(()) => true,
             Err(fault) => {
-                tracing::info!(%fault, "the witness is restarted for its new certificate");
+                tracing::info!(%fault, "failed to reload the witness's certificate; restarting the witness");
                 false
             }
         }
@@ -281,7 +281,7 @@ impl WitnessStep {
 
     fn stop(&self, reason: &str) -> String {
         self.want(Want::Stop { reason: reason.to_owned() });
-        format!("the witness is to stop: {reason}")
+        format!("stopping the witness: {reason}")
     }
 
     async fn run(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<String, Fault> {
@@ -295,7 +295,7 @@ impl WitnessStep {
                 // Wait for the pid, because it would be unclear which credentials a starting process has loaded.
                 return Err(Fault::new(
                     Reason::WitnessDown,
-                    "the witness starts, and then gets its new credentials",
+                    "waiting for the witness to start before updating its credentials",
                 ));
             }
             witness::make_store(&settings, &name)?;
@@ -312,7 +312,7 @@ impl WitnessStep {
         // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
         // next start.
         self.want(Want::Run(planned.command));
-        Ok(format!("the witness {} is to run", duty.name))
+        Ok(format!("running witness {}", duty.name))
     }
 
     /// Moves stream replicas off the witness `name`.
@@ -335,7 +335,7 @@ impl WitnessStep {
         change: impl Fn(&Secrets) -> Option<Secrets> + Send + 'static,
     ) -> Result<(), Fault> {
         let Some(dir) = &seen.dir else {
-            return Err(Fault::new(Reason::WitnessDown, "the share's directory went away"));
+            return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
         self.keeper.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
     }

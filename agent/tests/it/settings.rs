@@ -34,7 +34,7 @@ fn refusal_of(lines: &str) -> String {
 #[test]
 fn example_file_shows_the_defaults() {
     let example = parse(EXAMPLE).expect("the example is valid");
-    let share = example.share.as_ref().expect("it has a share");
+    let share = example.share.as_ref().expect("the example has a share");
     assert_eq!(share.host, "u12345.your-storagebox.de");
     assert_eq!(share.path, "backup/morpheus");
     let short = "share: { source: //u12345.your-storagebox.de/backup/morpheus, username: u12345 }";
@@ -79,13 +79,13 @@ fn every_kind_of_value_is_parsed() {
         &digits[..64]
     );
     let settings = parse(&text).expect("valid");
-    let share = settings.share.expect("given");
+    let share = settings.share.expect("configured");
     assert_eq!((share.host.as_str(), share.path.as_str()), ("fd00::ab", "backup/a b"));
     assert!(share.options.is_empty());
     assert_eq!(settings.registry, PathBuf::from("/srv/grove/registry.json"));
     assert_eq!(settings.engine.kind, EngineKind::Nimsforest);
     assert_eq!(settings.engine.binary, PathBuf::from("/opt/nimsforest/bin/forest"));
-    assert_eq!(settings.engine.download.expect("given").sha256.prefix(3), "012345");
+    assert_eq!(settings.engine.download.expect("configured").sha256.prefix(3), "012345");
     assert_eq!(settings.firewall.monitoring_from, Sources::Any);
     assert!(!settings.firewall.manage);
 }
@@ -268,7 +268,7 @@ fn unreadable_file_is_named_in_the_error() {
     let said = |path: &Path| {
         let err = Settings::load(path).expect_err("not valid");
         assert!(err.path() == path && err.reason() == Reason::ConfigUnreadable && err.place().is_none());
-        err.to_string().replace(dir.path().to_str().expect("plain"), "DIR")
+        err.to_string().replace(dir.path().to_str().expect("UTF-8 path"), "DIR")
     };
     insta::assert_snapshot!(said(&dir.path().join("agent.yaml")), @"DIR/agent.yaml: cannot be read: No such file or directory (os error 2); write it, or name another with --config");
     insta::assert_snapshot!(said(dir.path()), @"DIR: cannot be read: Is a directory (os error 21); name the file in it with --config");
@@ -278,7 +278,7 @@ fn unreadable_file_is_named_in_the_error() {
     let binary = dir.path().join("binary.yaml");
     fs::write(&binary, b"forest_id: a\nx: \xff").expect("written");
     let err = Settings::load(&binary).expect_err("not text").to_string();
-    insta::assert_snapshot!(err.replace(dir.path().to_str().expect("plain"), "DIR"), @"DIR/binary.yaml:2:4: not UTF-8 text; save the file as UTF-8");
+    insta::assert_snapshot!(err.replace(dir.path().to_str().expect("UTF-8 path"), "DIR"), @"DIR/binary.yaml:2:4: not UTF-8 text; save the file as UTF-8");
     fs::write(&binary, IDS).expect("written");
     assert!(Settings::load(&binary).is_ok());
 }
@@ -300,8 +300,8 @@ proptest! {
     ) {
         let text = format!("{}\n{key}{CANARY}\n{}", before.join("\n"), after.join("\n"));
         if let Err(err) = parse(&text) {
-            let at = err.place().expect("it is about the content").line;
-            let own = text.lines().nth(usize::try_from(at).expect("small") - 1).unwrap_or_default();
+            let at = err.place().expect("a parse error has a position").line;
+            let own = text.lines().nth(usize::try_from(at).expect("fits in usize") - 1).unwrap_or_default();
             prop_assert!(own.contains(CANARY) || !format!("{err} {err:?}").contains(CANARY), "{err}");
         }
     }

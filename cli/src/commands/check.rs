@@ -10,12 +10,15 @@ use crate::provider;
 use crate::provider::checks::Part;
 use crate::ui::Done;
 
-/// `check`
+/// Arguments of `morpheus check`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus check
+  morpheus check storage --fix")]
 pub struct Check {
-    /// Only this part
+    /// Check only this part of the setup
     pub part: Option<Part>,
-    /// Switch on what forests need of the Storage Box
+    /// Enable the Storage Box settings that forests require
     #[arg(long)]
     pub fix: bool,
 }

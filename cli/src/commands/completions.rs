@@ -23,10 +23,13 @@ use crate::provider::local::{layout, store};
 use crate::provider::members;
 use crate::store::Store;
 
-/// `completions`
+/// Arguments of `morpheus completions`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus completions bash >> ~/.bashrc
+  morpheus completions fish > ~/.config/fish/completions/morpheus.fish")]
 pub struct Completions {
-    /// For this shell
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 

@@ -19,24 +19,33 @@ use crate::files;
 use crate::ui::table::table;
 use crate::ui::{Done, note};
 
-/// `config`
+/// Arguments of `morpheus config`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "Examples:
+  morpheus config list
+  morpheus config set machine.provider hetzner")]
 pub enum Action {
     /// Print the path of the configuration file in use
+    #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
     /// Print a value
+    #[command(after_help = "Examples:\n  morpheus config get machine.provider")]
     Get {
-        /// Its name, like machine.provider
+        /// Configuration key, such as machine.provider
         key: String,
     },
-    /// Set a value; a secret is asked for, or read from standard input
+    /// Set a value; secrets are prompted for, or read from standard input
+    #[command(after_help = "Examples:
+  morpheus config set machine.provider hetzner
+  morpheus config set secrets.hetzner_api_token")]
     Set {
-        /// Its name, like machine.provider
+        /// Configuration key, such as machine.provider
         key: String,
-        /// The value
+        /// New value; omit it to be prompted
         value: Option<String>,
     },
     /// Print all values; secrets are masked
+    #[command(after_help = "Examples:\n  morpheus config list")]
     List,
 }
 
@@ -57,7 +66,7 @@ fn in_use(named: Option<&Path>, env: &Environment) -> Result<PathBuf, Failure> {
 fn get(path: &Path, key: &str) -> Result<Done, Failure> {
     known(key)?;
     let Some(shown) = config::value(&tree(path, &config::load(path)?)?, key) else {
-        let message = format!("{}: {key} is not set; morpheus config set {key}", path.display());
+        let message = format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
         return Err(Failure::new(Reason::ConfigInvalid, message));
     };
     Ok(Done::new(json!({"key": key, "value": shown.text, "secret": is_secret(key)}), shown.text))
@@ -80,8 +89,8 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result
     let given = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {
             let message = format!(
-                "a secret on the command line can be read by others: leave the value out to be asked for it, \
-                 or name a variable: morpheus config set {key} '${{MORPHEUS_SECRET}}'"
+                "other users can read a secret on the command line; omit the value to be prompted for it, \
+                 or refer to an environment variable: morpheus config set {key} '${{MORPHEUS_SECRET}}'"
             );
             return Err(Failure::new(Reason::Usage, message));
         }
@@ -95,12 +104,13 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result
     Config::parse(&old, path, env)?;
     let Some(new) = edit::set(&old, key, given.expose()) else {
         let message =
-            format!("{}: {key} cannot be set in a file written like this: edit it by hand", path.display());
+            format!("failed to set {key} in {}: the file's YAML layout cannot be edited automatically; edit it \
+                 by hand", path.display());
         return Err(Failure::new(Reason::ConfigInvalid, message));
     };
     Config::parse(&new, path, env)?;
     files::replace(&absolute(path)?, &new)?;
-    Ok(Done::new(json!({"path": path, "key": key}), format!("{key} is set in {}", path.display())))
+    Ok(Done::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
 }
 
 fn known(key: &str) -> Result<(), Failure> {
@@ -108,9 +118,9 @@ fn known(key: &str) -> Result<(), Failure> {
     if names.iter().any(|name| name == key) {
         return Ok(());
     }
-    let near = nearest(key, names.iter().map(String::as_str)).map(|near| format!("; did you mean `{near}`?"));
+    let near = nearest(key, names.iter().map(String::as_str)).map(|near| format!(" (did you mean `{near}`?)"));
     let message =
-        format!("no key `{}`{}; known: {}", key.escape_default(), near.unwrap_or_default(), names.join(", "));
+        format!("unknown configuration key `{}`{}; known keys: {}", key.escape_default(), near.unwrap_or_default(), names.join(", "));
     Err(Failure::new(Reason::Usage, message))
 }
 
@@ -119,7 +129,7 @@ fn tree(path: &Path, text: &str) -> Result<Node, Failure> {
 }
 
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))
+    std::path::absolute(path).map_err(|err| Failure::state("resolve", path, &err))
 }
 
 /// Reads the value of `key` as one line from standard input. On a terminal it shows a prompt, and hides the input of a
@@ -145,12 +155,12 @@ pub(super) fn ask(key: &str, asked: &str) -> Result<Secret, Failure> {
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
         "" => Err(Failure::new(
             Reason::Usage,
-            format!("no value for {key}: give one, or write it to standard input"),
+            format!("no value for {key}; pass it as an argument or on standard input"),
         )),
         value => Ok(value.into()),
     }
 }
 
 fn unread(key: &str, err: &std::io::Error) -> Failure {
-    Failure::new(Reason::Usage, format!("cannot read a value for {key} from standard input: {err}"))
+    Failure::new(Reason::Usage, format!("failed to read the value of {key} from standard input: {err}"))
 }

@@ -39,17 +39,21 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 /// Number of trailing bytes of ssh's stderr that are kept for the error message.
 const TAIL: usize = 4096;
 
-/// `connect`
+/// Arguments of `morpheus connect`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus connect grove
+  morpheus connect grove grove-node-2 --port 14222")]
 pub struct Connect {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// One of its nodes; else the first that is well
+    /// Node to connect to (default: the first healthy node)
     pub node: Option<String>,
-    /// The port on this machine, 4222 if nothing is said; of a forest elsewhere
+    /// Local port of the SSH tunnel to a remote forest (default: 4222)
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
-    /// Write a context of the nats command instead, for each user whose key is here (morpheus user add)
+    /// Instead of connecting, write a `nats` CLI context for each user whose key is on this machine (see
+    /// `morpheus user add`)
     #[arg(long, conflicts_with_all = ["node", "port"])]
     pub context: bool,
 }
@@ -75,7 +79,8 @@ impl OnForest for Connect {
         let Some(tunnel) = provider.tunnel(&forest.plan, host, &format!("{address}:127.0.0.1:4222"))? else {
             if self.port.is_some() {
                 let message = format!(
-                    "{} runs on this machine, where clients reach it as it is: leave --port out",
+                    "--port does not apply to forest {}: it runs on this machine, so clients connect \
+                     without a tunnel",
                     self.forest
                 );
                 return Err(Failure::new(Reason::Usage, message));
@@ -87,7 +92,7 @@ impl OnForest for Connect {
         }
         if TcpListener::bind(address).is_err() {
             let message =
-                format!("port {} of this machine is taken: choose another with --port", address.port());
+                format!("local port {} is already in use; choose another with --port", address.port());
             return Err(Failure::new(Reason::PortTaken, message));
         }
         open(tunnel, &target, host, address, cx.ui).await?;
@@ -103,7 +108,8 @@ impl Connect {
         let contexts = if ring.users().is_empty() {
             let urls = client_urls(&forest.provider.http().look(&forest.nodes.targets).await);
             if urls.is_empty() {
-                let message = format!("nobody has a key for {name} here: morpheus user add {name} NAME");
+                let message = format!("this machine has no user key for forest {name}; create one with `morpheus user add \
+                     {name} NAME`");
                 return Err(Failure::new(Reason::NotSupported, message));
             }
             ring.write_local(&urls.join(","))?.into_iter().collect()
@@ -112,12 +118,13 @@ impl Connect {
         };
         let Some(first) = contexts.first() else {
             let message = format!(
-                "nothing was written: the nats command has contexts of its own for {name}, which are left alone, or nobody \
-                 whose key lies here is let in any more (morpheus user list {name})"
+                "no context was written for forest {name}: either you have your own nats contexts with the \
+                 same names, or all users with a key on this machine have been revoked; check with \
+                 `morpheus user list {name}`"
             );
             return Err(Failure::new(Reason::NameTaken, message));
         };
-        let text = format!("written: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
+        let text = format!("contexts: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
         Ok(Done::new(json!({"forest_id": name, "contexts": contexts}), text))
     }
 
@@ -127,7 +134,7 @@ impl Connect {
             |look: &&Look| look.health.as_ref().is_ok_and(|health| health.report.status != Status::Fail);
         let found = looks.iter().find(is_well).or_else(|| looks.iter().find(|look| look.health.is_ok()));
         found.ok_or_else(|| {
-            let message = format!("no node of {0} answers: morpheus status {0}", self.forest);
+            let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             Failure::new(Reason::AgentUnreachable, message)
         })
     }
@@ -137,7 +144,7 @@ impl Connect {
         let looks = provider.http().look(std::slice::from_ref(target)).await;
         let address = looks.first().and_then(Look::client).ok_or_else(|| {
             let message =
-                format!("{}: its engine does not answer: morpheus status {}", target.node, self.forest);
+                format!("the NATS server of {} is unreachable; run `morpheus status {}`", target.node, self.forest);
             Failure::new(Reason::AgentUnreachable, message)
         })?;
         Ok(self.described(target, address, None))
@@ -151,7 +158,7 @@ impl Connect {
             "client_url": url,
             "command": command,
         });
-        let text = format!("{} is at {url}\ntry:      nats --server {url} pub hello world", target.node);
+        let text = format!("{} accepts clients at {url}\ntry:      nats --server {url} pub hello world", target.node);
         Done::new(json, text)
     }
 }
@@ -175,7 +182,7 @@ async fn open(
     ui: &Ui,
 ) -> Result<(), Failure> {
     let failed = |why: &str| {
-        let message = format!("ssh root@{}: {why}; {}", host.ip(), Reason::SshFailed.remedy());
+        let message = format!("SSH tunnel to root@{} failed: {why}; {}", host.ip(), Reason::SshFailed.remedy());
         Failure::new(Reason::SshFailed, message)
     };
     command.stdout(Stdio::null()).stderr(Stdio::piped());
@@ -189,13 +196,14 @@ async fn open(
         if !told && TcpStream::connect_timeout(&address, LOOK).is_ok() {
             told = true;
             let text = format!(
-                "{} is at nats://{address} for as long as this runs\ntry:      nats --server nats://{address} pub hello world",
+                "{} accepts clients at nats://{address} until you stop this command\ntry:      nats \
+                 --server nats://{address} pub hello world",
                 target.node
             );
             ui.stream(&json!(null), &text)?;
         }
         if !told && begun.elapsed() > OPENING {
-            return Err(failed("the tunnel does not stand in time"));
+            return Err(failed("timed out waiting for it to accept connections"));
         }
         tokio::select! {
             ended = child.wait() => {
@@ -206,7 +214,7 @@ async fn open(
                 }
                 .unwrap_or_default();
                 let how = ended.map_or_else(|err| err.to_string(), |status| status.to_string());
-                return Err(failed(&format!("it ended ({how}) {}", plain::line(said.trim()))));
+                return Err(failed(&format!("ssh exited ({how}) {}", plain::line(said.trim()))));
             }
             () = &mut interrupted => return Ok(()),
             () = tokio::time::sleep(LOOK), if !told => {}

@@ -25,13 +25,16 @@ use crate::forest::record::{self, Plan};
 use crate::provider::{Context, OnForest};
 use crate::ui::{Done, counted};
 
-/// `doctor`
+/// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus doctor grove
+  morpheus doctor grove --bundle grove-support.json")]
 pub struct Doctor {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// Write what the nodes tell, and their last logs, to a new file, for a report of a fault: without passwords, keys and
-    /// variables, but with addresses and names
+    /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
+    /// variable values are redacted, but addresses and names are not
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
 }
@@ -52,7 +55,7 @@ impl OnForest for Doctor {
         let forest = Forest::locate(provider, &registry, plan).await;
         if forest.plan.status == record::Status::Removing {
             let name = &forest.plan.id;
-            let message = format!("forest {name} is half torn down; morpheus teardown {name} takes the rest");
+            let message = format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
             return Err(Failure::new(Reason::NotHealthy, message));
         }
         let looks = provider.http().look(&forest.nodes.targets).await;
@@ -73,7 +76,7 @@ impl OnForest for Doctor {
             Err(err) if err.reason == Reason::SecretsMissing => {}
             Err(err) => {
                 let message =
-                    format!("{}; without the secrets nothing can be kept out of a bundle", err.message);
+                    format!("cannot write a support bundle, because the secrets to redact could not be read: {}", err.message);
                 return Err(Failure::new(err.reason, message));
             }
         }
@@ -122,10 +125,10 @@ impl Doctor {
         let forest = &self.forest;
         let mut text = match found.len() {
             0 => {
-                format!("{forest}: nothing to do; {} and all that they need are well", counted(nodes, "node"))
+                format!("{forest}: no problems found on {}", counted(nodes, "node"))
             }
-            1 => format!("{forest}: one thing to do"),
-            count => format!("{forest}: {count} things to do, the most urgent first"),
+            1 => format!("{forest}: 1 problem"),
+            count => format!("{forest}: {count} problems, the most urgent first"),
         };
         for (n, Finding { nodes, message, next, .. }) in found.iter().enumerate() {
             let whom = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
@@ -134,11 +137,12 @@ impl Doctor {
         if let Some(path) = &self.bundle {
             let path = path.display();
             text.push_str(&format!(
-                "\n\nwritten to {path}: it names addresses, streams and users; read it before you hand it on"
+                "\n\nwrote the support bundle to {path}; it contains addresses, stream names and user \
+                 names, so review it before sharing"
             ));
         }
         let problem = found.first().map(|first| {
-            Failure::new(Reason::NotHealthy, format!("forest {forest} needs you: {}", first.next))
+            Failure::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
         Done::new(json!({"forest_id": forest, "findings": found}), text).with_problem(problem)
     }
@@ -155,7 +159,7 @@ impl Doctor {
     ) -> Result<(), Failure> {
         let nodes = join_all(looks.iter().map(|look| node(http, look))).await;
         let bundle = json!({
-            "made_at": rfc3339(Timestamp::now()),
+            "created_at": rfc3339(Timestamp::now()),
             "morpheus": env!("CARGO_PKG_VERSION"),
             "forest_id": self.forest,
             "findings": found,

@@ -13,15 +13,18 @@ use crate::forest::record::Plan;
 use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 
-/// `env`
+/// Arguments of `morpheus env`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus env grove
+  morpheus env grove API_KEY")]
 pub struct Env {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// Variables that get the value that they have here
+    /// Variables to set, with their values taken from your environment
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
-    /// And those in this file of NAME=value lines, which only you can read
+    /// Also set the variables in this file of NAME=value lines; only you may have access to the file
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
 }
@@ -45,8 +48,8 @@ impl OnForest for Env {
         let (forest, secrets) = (&plan.id, provider.store().secrets(&plan.id)?);
         let names: Vec<&str> = secrets.variables().collect();
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
-        let given = if names.is_empty() { "no variables".to_owned() } else { names.join(", ") };
-        let text = format!("the engines of {forest} are given {given}{next}");
+        let given = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let text = format!("engine environment variables of {forest}: {given}{next}");
         Ok(Done::new(json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}), text))
     }
 }

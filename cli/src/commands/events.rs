@@ -18,12 +18,16 @@ use crate::plain;
 use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 
-/// `events`
+/// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus events grove
+  morpheus events grove --since 10m")]
 pub struct Events {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// Only what is not older: 10m, 2h, or a time like 2026-11-22T20:16:55Z; else all that the nodes have kept
+    /// Show only events since this time: a duration such as 10m or 2h, or a timestamp such as
+    /// 2026-11-22T20:16:55Z (default: all retained events)
     #[arg(long, value_name = "TIME", value_parser = from)]
     pub since: Option<Timestamp>,
 }
@@ -68,14 +72,14 @@ impl Events {
         let lines = all.iter().map(|(node, event)| line(node, event));
         let silent_lines = silent.iter().map(|(node, why)| format!("{node}: {why}"));
         let text = lines.chain(silent_lines).collect::<Vec<_>>().join("\n");
-        let text = if text.is_empty() { "nothing has changed lately".to_owned() } else { text };
+        let text = if text.is_empty() { "no recent events".to_owned() } else { text };
         let events: Vec<_> = all.into_iter().map(|(node, event)| as_json(node, event)).collect();
         let problem = (silent.len() == targets.len()).then(|| {
-            let message = format!("no node of {0} answers: morpheus status {0}", self.forest);
+            let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             Failure::new(Reason::AgentUnreachable, message)
         });
         let silent: Vec<_> = silent.iter().map(|(node, _)| node).collect();
-        let json = json!({"forest_id": self.forest, "events": events, "silent": silent});
+        let json = json!({"forest_id": self.forest, "events": events, "unreachable": silent});
         Done::new(json, text).with_problem(problem)
     }
 }

@@ -16,25 +16,30 @@ use crate::ui::Done;
 
 /// The prompt for the API token, which includes where to create one.
 const TOKEN: &str =
-    "an API token of Hetzner Cloud (console.hetzner.cloud: the project, Security, API tokens, Read & Write)";
+    "Hetzner Cloud API token (console.hetzner.cloud > your project > Security > API tokens, Read & Write)";
 
-/// `init`
+/// Arguments of `morpheus init`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus init
+  morpheus init cloud --location fsn1")]
 pub struct Init {
-    /// cloud: ask for an API token alone, and do the rest: a Storage Box, its settings, the configuration
+    /// Pass `cloud` to create a Storage Box and a complete configuration from an API token; omit it to write
+    /// a template
     pub place: Option<Place>,
-    /// A Storage Box that you have, by its name; else one of morpheus's own, ordered if there is none
-    #[arg(long, value_name = "NAME", requires = "place")]
+    /// Name of an existing Storage Box to use (default: the one that morpheus manages, which is ordered if it
+    /// does not exist)
+    #[arg(long, value_name = "NAME", requires = "target")]
     pub storage_box: Option<String>,
-    /// Where it is ordered: fsn1, nbg1, hel1
-    #[arg(long, value_name = "PLACE", requires = "place")]
+    /// Location for a new Storage Box: fsn1, nbg1 or hel1
+    #[arg(long, value_name = "LOCATION", requires = "target")]
     pub location: Option<String>,
 }
 
-/// For which forests.
+/// The kind of setup that `init` performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Place {
-    /// Of machines of a provider
+    /// Set up Hetzner Cloud
     Cloud,
 }
 
@@ -49,13 +54,13 @@ pub(super) async fn run(args: &Init, cx: &Context<'_>) -> Result<Done, Failure> 
 fn template(cx: &Context<'_>) -> Result<Done, Failure> {
     let found = find(cx.named, cx.env);
     if let Some(path) = found.path.as_ref().filter(|path| path.exists()) {
-        let message = format!("{} is there already: look into it with morpheus config list", path.display());
+        let message = format!("{} already exists; view it with `morpheus config list`", path.display());
         return Err(Failure::new(Reason::NameTaken, message));
     }
     let path = found.fresh;
     put(&path, config::TEMPLATE)?;
     let text = format!(
-        "wrote {}; next: morpheus plant local, or morpheus init cloud, which asks for a token",
+        "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
         path.display()
     );
     Ok(Done::new(json!({"path": path}), text))
@@ -77,7 +82,7 @@ impl Init {
         Config::parse(&before, &path, cx.env)?;
         if set_in(&before, "registry.type") {
             let message =
-                format!("{} says already where the registry is; next: morpheus check", path.display());
+                format!("{} already configures a registry; verify it with `morpheus check`", path.display());
             return Err(Failure::new(Reason::NameTaken, message));
         }
         let known = if exists { token(&path, cx.env)? } else { None };
@@ -110,8 +115,8 @@ impl Init {
         put(&path, &with(&before, &path, &values)?)?;
         crate::provider::answers(cx).await?;
         let text = format!(
-            "{} is ready: the forests are recorded on the Storage Box {name}\n\
-             next:     morpheus check, then morpheus plant cloud medium --name grove --dry-run",
+            "wrote {}; the registry is on the Storage Box {name}\nnext:     morpheus check, then morpheus \
+             plant cloud medium --name grove --dry-run",
             path.display()
         );
         Ok(Done::new(json!({"path": path, "storage_box": name}), text))
@@ -127,7 +132,8 @@ fn with(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, Fail
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
         edit::set(&text, key, value).ok_or_else(|| {
             let message = format!(
-                "{}: {key} cannot be set in a file written like this: move it aside, and run this again",
+                "failed to set {key} in {}: the file's YAML layout cannot be edited automatically; move \
+                 the file away and run this command again",
                 path.display()
             );
             Failure::new(Reason::ConfigInvalid, message)

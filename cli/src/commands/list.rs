@@ -25,7 +25,7 @@ pub(super) fn run(cx: &Context<'_>) -> Result<Done, Failure> {
     });
     let text = match forests.is_empty() {
         true if problem.is_some() => String::new(),
-        true => "no forests yet: morpheus plant local".to_owned(),
+        true => "no forests yet; create one with `morpheus plant local`".to_owned(),
         false => table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows),
     };
     let mut shape = json!({"forests": super::json(&forests)});
@@ -41,7 +41,7 @@ fn state(forest: &Listed) -> Option<String> {
     match (forest.status.as_deref(), forest.running) {
         (Some("active"), Some(0)) => Some("stopped".to_owned()),
         (Some("active"), Some(running)) if running < forest.nodes => {
-            Some(format!("{running} of {} run", forest.nodes))
+            Some(format!("{running} of {} running", forest.nodes))
         }
         (status, _) => status.map(str::to_owned),
     }

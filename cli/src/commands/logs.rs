@@ -14,20 +14,24 @@ use crate::plain;
 use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 
-/// `logs`
+/// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus logs grove --follow
+  morpheus logs grove grove-node-2 --since 10m")]
 pub struct Logs {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// One of its nodes
+    /// Show only the logs of this node
     pub node: Option<String>,
-    /// Go on with what is being written
+    /// Keep printing new lines
     #[arg(long, short)]
     pub follow: bool,
-    /// Only what is not older: 10m, 2h, or a time like 2026-11-22T20:16:55Z
+    /// Show only lines since this time: a duration such as 10m or 2h, or a timestamp such as
+    /// 2026-11-22T20:16:55Z
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Only so many of the newest lines of each node
+    /// Show only this many of the newest lines of each node
     #[arg(long, short = 'n', value_name = "LINES")]
     pub tail: Option<usize>,
 }

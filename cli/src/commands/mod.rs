@@ -14,6 +14,7 @@ mod logs;
 mod open;
 mod plant;
 mod promote;
+mod repair;
 mod rotate;
 mod shrink;
 mod status;
@@ -36,68 +37,75 @@ use crate::failure::Failure;
 use crate::provider::{Context, on};
 use crate::ui::{Done, Ui};
 
-/// Plants, grows, watches and tears down forests of NATS servers.
+/// Create, grow, monitor and tear down NATS clusters, called forests
 #[derive(Debug, Parser)]
 #[command(name = "morpheus", version = build::FULL.as_str(), arg_required_else_help = true)]
+#[command(after_help = "Examples:
+  morpheus plant local medium --name grove
+  morpheus status grove")]
 pub struct Cli {
-    /// What every command takes.
+    /// Options that every command accepts.
     #[command(flatten)]
     pub global: Global,
-    /// The command.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The commands.
+/// The subcommands of morpheus.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Plant a forest: `plant local medium` on this machine, `plant cloud medium` on a provider's
+    /// Create a forest (a NATS cluster) on this machine, over SSH or in the cloud
     Plant(plant::Plant),
-    /// Show how loaded a forest is; add nodes; start dead ones
+    /// Show the load of a forest, or add nodes
     Grow(grow::Grow),
-    /// Let nodes leave a forest for good: what they alone have is moved first
+    /// Restart stopped agents (for example after a reboot), recreate missing machines and clean up leftovers
+    Repair(repair::RepairArgs),
+    /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
     Shrink(shrink::Shrink),
-    /// Give the nodes of a forest newer programs, one node at a time
+    /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::Upgrade),
-    /// Show which variables the engines of a forest are given, or replace values
+    /// List or set the environment variables of a forest's engines
     Env(env::Env),
-    /// Move NimsForest to another node of its forest, which stands by
+    /// Switch NimsForest over to a standby node
     Promote(promote::Promote),
-    /// Replace the passwords by which the servers of a forest know each other; clients notice nothing
+    /// Rotate the route and system account passwords of a forest without disrupting clients
     RotateSecrets(rotate::RotateSecrets),
-    /// Take a forest down: machines or processes, data, everything
+    /// Destroy a forest, including its machines or processes and its data
     Teardown(teardown::Teardown),
-    /// List the forests
+    /// List all forests
+    #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
-    /// Choose the forest that is meant where a command names none
+    /// Show or set the default forest for commands that do not name one
     Use(usual::Use),
     /// Show the health of a forest
     Status(status::Status),
-    /// Watch a forest live: its nodes, their load, what changes
+    /// Show a live dashboard of a forest's nodes, load and events
     Watch(watch::Watch),
-    /// Say what to do about a forest, the most urgent first
+    /// Diagnose a forest and list its problems with remedies, the most urgent first
     Doctor(doctor::Doctor),
-    /// Show what changed on the nodes of a forest lately, in its order
+    /// Show the recent events of all nodes in chronological order
     Events(events::Events),
-    /// Show a forest in the browser: any node has a page of it
+    /// Open the status page of a forest in a browser
     Open(open::Open),
-    /// Show what the agents and engines of a forest wrote
+    /// Print the logs of a forest's agents and engines
     Logs(logs::Logs),
-    /// Open a way for clients to a forest: an ssh tunnel where its nodes are other machines
+    /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
     Connect(connect::Connect),
-    /// Let clients in from outside, each with TLS and a key of its own
+    /// Manage the users of external clients, which connect with TLS and an nkey
     #[command(subcommand)]
     User(user::User),
-    /// Say what is wrong with the set-up of this laptop, and the fix
+    /// Check this machine's setup for remote forests, and suggest fixes
     Check(check::Check),
-    /// Write a configuration file: one to fill in, or for the cloud, from an API token alone
+    /// Write a configuration template, or set up Hetzner Cloud from an API token
     Init(init::Init),
-    /// Look into the configuration, or change it
+    /// Show or edit the configuration
     #[command(subcommand)]
     Config(config::Action),
-    /// Print the version, as --version does
+    /// Print the version (same as --version)
+    #[command(after_help = "Examples:\n  morpheus version\n  morpheus version --json")]
     Version,
-    /// Print a script for a shell's start-up file: it completes commands, forests and nodes
+    /// Print a shell script that completes commands, forest names and node names
     Completions(completions::Completions),
 }
 
@@ -116,8 +124,9 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<Done, Failure> 
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).await,
         Command::Grow(args) => on(&args.forest, &args, cx).await,
+        Command::Repair(args) => on(&args.forest, &args, cx).await,
         Command::Upgrade(args) if args.agent.is_none() && args.engine.is_none() => {
-            let message = "say what to upgrade: --agent FILE, --engine FILE, or both";
+            let message = "specify what to upgrade: --agent-binary FILE, --engine-binary FILE, or both";
             Err(Failure::new(Reason::Usage, message))
         }
         Command::Upgrade(args) => on(&args.forest, &args, cx).await,
@@ -153,7 +162,7 @@ fn left_aside(named: Option<&Path>, env: &Environment) -> Option<String> {
     let path = crate::config::find(named, env).path?;
     let sections = crate::config::earlier::left_aside(&crate::config::load(&path).ok()?);
     let (path, sections) = (path.display(), sections.join(", "));
-    (!sections.is_empty()).then(|| format!("{path}: not used here, and may be deleted: {sections}"))
+    (!sections.is_empty()).then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
 fn version() -> Done {
@@ -175,5 +184,23 @@ mod tests {
     fn clap_command_definition_is_valid() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn help_of_every_command_has_examples_that_parse() {
+        use clap::CommandFactory as _;
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let examples = help.strip_prefix("Examples:\n");
+            let examples = examples.unwrap_or_else(|| panic!("`{}` has no examples", command.get_name()));
+            for example in examples.lines() {
+                // Arguments end at a shell redirection.
+                let arguments = example.split_whitespace().take_while(|argument| !argument.starts_with('>'));
+                let parsed = Cli::try_parse_from(arguments.map(|argument| argument.trim_matches('\'')));
+                assert!(parsed.is_ok(), "{example}: {parsed:?}");
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 }

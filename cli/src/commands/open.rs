@@ -20,10 +20,12 @@ use crate::ui::Done;
 /// Programs that open a URL in the default browser.
 const OPENERS: [&str; 2] = ["xdg-open", "open"];
 
-/// `open`
+/// Arguments of `morpheus open`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus open grove")]
 pub struct Open {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
 }
 
@@ -55,7 +57,7 @@ impl Open {
         let looks = http.look(targets).await;
         let target =
             looks.iter().find(|look| look.health.is_ok()).map(|look| &look.target).ok_or_else(|| {
-                let message = format!("no node of {0} answers: morpheus status {0}", self.forest);
+                let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
                 Failure::new(Reason::AgentUnreachable, message)
             })?;
         let url = format!("http://{}/", SocketAddr::new(target.ip, target.health_port));
@@ -74,6 +76,6 @@ impl Open {
             let _ = OPENERS.iter().any(quiet);
         }
         let json = json!({"forest_id": self.forest, "node_id": target.node.as_str(), "url": url});
-        Ok(Done::new(json, format!("{} shows itself at {url}", self.forest)))
+        Ok(Done::new(json, format!("the status page of {} is at {url}", self.forest)))
     }
 }

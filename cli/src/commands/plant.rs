@@ -23,14 +23,14 @@ use crate::provider::{self, Anywhere, Context};
 use crate::ui::Done;
 use crate::ui::interrupt::Halfway;
 
-/// Where to plant, and how many nodes.
+/// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
 pub enum Word {
-    /// Machines of the configured provider
+    /// New machines at the cloud provider
     Cloud,
     /// This machine
     Local,
-    /// Machines that you have: root@host, each a node
+    /// Existing machines, listed as user@host; each becomes a node
     Ssh,
     /// 1 node
     Small,
@@ -38,7 +38,7 @@ pub enum Word {
     Medium,
     /// 5 nodes
     Large,
-    /// One of those machines.
+    /// The SSH destination of an existing machine.
     #[value(skip)]
     Machine(String),
 }
@@ -67,43 +67,47 @@ impl TypedValueParser for Words {
     }
 }
 
-/// `plant`
+/// Arguments of `morpheus plant`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus plant local medium --name grove
+  morpheus plant ssh root@host1 root@host2 root@host3")]
 pub struct Plant {
-    /// Where, and how many nodes: small is 1, medium 3, large 5
-    #[arg(value_name = "WHERE|SIZE", num_args = 0.., value_parser = Words)]
+    /// Target (local, ssh or cloud) and size (small is 1 node, medium 3, large 5)
+    #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = Words)]
     pub words: Vec<Word>,
-    /// How many nodes
+    /// Number of nodes, instead of a size
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
-    /// The forest's name; a free one is made up
+    /// Name of the forest (default: a generated name)
     #[arg(long, value_name = "NAME", value_parser = args::forest_name)]
     pub name: Option<ForestId>,
-    /// In the cloud: who may ask the NATS servers at port 8222, which know no password; open if nothing is said
+    /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: open to any address
+    /// (default), or closed to all but the forest's nodes
     #[arg(long, value_name = "open|closed", hide_possible_values = true)]
     pub monitoring: Option<Monitoring>,
-    /// Say what would be done, and do nothing
+    /// Show what would be created, without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// How long to wait until all nodes are healthy
     #[command(flatten)]
     pub timeout: Timeout,
-    /// The programs of the nodes
+    /// Binaries that the nodes run
     #[command(flatten)]
     pub programs: args::Programs,
-    /// What their engines are given
+    /// Environment variables and files for the engines
     #[command(flatten)]
     pub gifts: args::Gifts,
 }
 
 /// The error message for when neither the command line nor the configuration names a target.
-const WAYS: &str = "where? There is no configuration that says it, and no word either. Three ways:\n  \
-                         morpheus plant local     on this machine, with nothing but nats-server installed\n  \
-                         morpheus plant ssh root@a root@b root@c     on machines that you have\n  \
-                         morpheus plant cloud     on machines of a provider\n\
-                         For both of these morpheus init writes the configuration";
+const WAYS: &str = "specify a target: local, ssh or cloud
+  morpheus plant local                       on this machine; needs only nats-server
+  morpheus plant ssh root@a root@b root@c    on existing machines
+  morpheus plant cloud                       on new machines at a cloud provider
+ssh and cloud need a configuration file; create it with `morpheus init`";
 /// The error message for when a size is given together with a list of machines.
-const ONE_EACH: &str = "each machine that is named becomes a node: leave the size and --nodes away";
+const ONE_EACH: &str = "each listed machine becomes one node, so omit the size and --nodes";
 
 pub(super) async fn run(args: &Plant, cx: &Context<'_>) -> Result<Done, Failure> {
     let config = match find(cx.named, cx.env).path {
@@ -119,7 +123,7 @@ pub(super) async fn run(args: &Plant, cx: &Context<'_>) -> Result<Done, Failure>
     let count = match u8::try_from(programs.machines.len()).unwrap_or(u8::MAX) {
         0 => count(size, args.nodes)?,
         _ if place != Some(Place::Ssh) => {
-            return Err(Failure::new(Reason::Usage, "machines are named for `morpheus plant ssh` alone"));
+            return Err(Failure::new(Reason::Usage, "machines can be listed only with `morpheus plant ssh`"));
         }
         _ if size.or(args.nodes).is_some() => return Err(Failure::new(Reason::Usage, ONE_EACH)),
         machines => machines,
@@ -141,7 +145,7 @@ fn words(words: &[Word]) -> Result<(Option<Place>, Option<u8>), Failure> {
             Word::Large => size.replace(5).is_some(),
         };
         if before {
-            let message = "one word says where (cloud, local, ssh), another how many (small, medium, large)";
+            let message = "specify at most one target (cloud, local, ssh) and one size (small, medium, large)";
             return Err(Failure::new(Reason::Usage, message));
         }
     }
@@ -151,7 +155,7 @@ fn words(words: &[Word]) -> Result<(Option<Place>, Option<u8>), Failure> {
 fn count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, Failure> {
     match (size, nodes) {
         (Some(_), Some(_)) => {
-            Err(Failure::new(Reason::Usage, "a size and --nodes say the same: give one of them"))
+            Err(Failure::new(Reason::Usage, "specify either a size or --nodes, not both"))
         }
         (size, nodes) => Ok(size.or(nodes).unwrap_or(1)),
     }
@@ -219,7 +223,7 @@ impl Wish<'_> {
             return Ok(names::fresh(rand::random(), is_taken));
         };
         if is_elsewhere(name) {
-            let message = format!("there is a forest {name} on this machine already: choose another --name");
+            let message = format!("a local forest named {name} already exists; choose another --name");
             return Err(Failure::new(Reason::NameTaken, message));
         }
         Ok(name.clone())
@@ -231,14 +235,14 @@ impl Wish<'_> {
         let message = if plan.programs.engine() == Some(EngineKind::NatsServer)
             && !brought.contents.is_empty()
         {
-            "--file is for NimsForest: nats-server reads nothing but its configuration".to_owned()
+            "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
         } else if self.args.monitoring.is_some() && plan.network.is_some() {
-            "--monitoring is for machines of a provider: nodes of this machine are reached from it alone"
+            "--monitoring applies only to remote machines; local nodes listen on loopback"
                 .to_owned()
         } else if self.args.monitoring.is_some_and(|wished| wished != plan.monitoring) {
             format!(
-                "the planting of {} was begun with another --monitoring; go on without that word, or tear it down and \
-                 plant anew",
+                "the unfinished plant of forest {} used a different --monitoring value; resume without \
+                 --monitoring, or tear the forest down and plant it again",
                 plan.id
             )
         } else {
@@ -265,12 +269,12 @@ fn preview<P: Provider>(
             report.plan = Some(details);
             text
         }
-        None => format!("{} would be planted:\n{}", plan.id, report.table()),
+        None => format!("would plant forest {}:\n{}", plan.id, report.table()),
     };
     Ok(Done::new(super::json(&report), text))
 }
 
-/// Builds the output of the command. `next` is the command that resumes an unfinished plant.
+/// Builds the output of the command. `resume_command` is the command that resumes an unfinished plant.
 async fn done<P: Provider>(provider: &P, forest: &ForestId, outcome: &Outcome, next: &str) -> Done {
     let nodes = outcome.nodes.iter().map(|node| NodeAction {
         node_id: node.to_string(),

@@ -13,14 +13,16 @@ use crate::forest::report::{ActionReport, NodeAction};
 use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 
-/// `promote`
+/// Arguments of `morpheus promote`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus promote grove grove-node-2")]
 pub struct Promote {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// The node that is to run NimsForest
+    /// Node that should run NimsForest
     pub node: String,
-    /// How long to wait until it does
+    /// How long to wait for the switchover
     #[command(flatten)]
     pub timeout: Timeout,
 }
@@ -43,8 +45,8 @@ impl OnForest for Promote {
         // The duration is absent if NimsForest was already running on the node.
         let took = told["seconds"].as_f64();
         let text = match took {
-            Some(took) => format!("NimsForest runs on {node}, after {took:.1} s"),
-            None => format!("NimsForest runs on {node} already"),
+            Some(took) => format!("NimsForest now runs on {node}; the switchover took {took:.1} s"),
+            None => format!("NimsForest already runs on {node}"),
         };
         let (node_id, ip, status) = (node.to_string(), target.ip.to_string(), "pass".to_owned());
         let nodes = vec![NodeAction { node_id, ip, status }];

@@ -17,19 +17,21 @@ use crate::provider::{Context, OnForest};
 use crate::ui::Done;
 use crate::ui::interrupt::Halfway;
 
-/// `rotate-secrets`
+/// Arguments of `morpheus rotate-secrets`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus rotate-secrets grove
+  morpheus rotate-secrets grove --ca")]
 pub struct RotateSecrets {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
     /// Also replace the certificate authority (CA)
     #[arg(long)]
     pub ca: bool,
-    /// Other passwords instead: those by which the nodes open the directory of the forests. Each gets an account of its own
-    /// on the Storage Box, and the one that it had ends
+    /// Rotate the share credentials instead: give each node a new Storage Box account and revoke its old one
     #[arg(long, conflicts_with_all = ["ca", "limit"])]
     pub share: bool,
-    /// How long to wait until every node is through
+    /// How long to wait until every node has completed the rotation
     #[command(flatten)]
     pub timeout: Timeout,
 }
@@ -63,7 +65,7 @@ impl OnForest for RotateSecrets {
         let brings = authority || under_way.is_some_and(|rotation| rotation.authority.is_some());
         let rotator = Rotator { forest: id, store, http, targets: &targets, authority };
         let mut progress = cx.ui.progress().leaving(Halfway {
-            rest: "the nodes go on to know each other, by the old passwords and the new".to_owned(),
+            rest: "the cluster keeps working, and its nodes accept both the old and the new passwords".to_owned(),
             next: format!("morpheus rotate-secrets {id}{}", if brings { " --ca" } else { "" }),
             undo: None,
         });
@@ -74,7 +76,8 @@ impl OnForest for RotateSecrets {
             tell_clients_anew(provider, id, cx.env, cx.ui).await;
             let ca = Keyring::of(id, cx.env)?.authority();
             cx.ui.tell(&format!(
-                "clients from outside need the new {}; those of this machine have it",
+                "external clients need the new CA certificate {}; the nats contexts on this machine \
+                 already use it",
                 ca.display()
             ));
         }
@@ -87,7 +90,7 @@ impl OnForest for RotateSecrets {
 async fn renew_accounts<P: Provider>(forest: &Forest<'_, P>, cx: &Context<'_>) -> Result<Done, Failure> {
     let id = &forest.plan.id;
     let mut progress = cx.ui.progress().leaving(Halfway {
-        rest: "every node opens the share, by its old account or its new one".to_owned(),
+        rest: "every node can still mount the share, with either its old or its new account".to_owned(),
         next: format!("morpheus rotate-secrets {id} --share"),
         undo: None,
     });

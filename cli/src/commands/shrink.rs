@@ -18,15 +18,18 @@ use crate::ui::{Done, by_name};
 /// Maximum wait for the remaining nodes to become healthy again.
 const SETTLES: Duration = Duration::from_secs(20);
 
-/// `shrink`
+/// Arguments of `morpheus shrink`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus shrink grove grove-node-4 grove-node-5
+  morpheus shrink grove grove-node-3 --force")]
 pub struct Shrink {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// The nodes that leave, one after the other
+    /// Nodes to remove, one at a time
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
-    /// Also where streams or the quorum are lost; a node that is dead is given up
+    /// Remove the nodes even if they are dead, or if streams or the quorum would be lost
     #[arg(long)]
     pub force: bool,
 }
@@ -42,8 +45,8 @@ impl OnForest for Shrink {
         let (id, force) = (plan.id.clone(), self.force);
         let forest = Forest::locate(provider, &registry, Plan::live(&registry, &id)?).await;
         let leavers = forest.leavers(&self.nodes)?;
-        let loss = if force { ", with whatever is nowhere else" } else { "" };
-        let question = format!("{} will leave forest {id} for good{loss}", by_name(&leavers));
+        let loss = if force { ", and data that has no other replica will be lost" } else { "" };
+        let question = format!("{} will be permanently removed from forest {id}{loss}", by_name(&leavers));
         cx.ui.confirm(&question, id.as_str())?;
         let _held = provider.hold(&id, false)?;
         let mut progress = cx.ui.progress().leaving(halfway(&id, &self.nodes, force));
@@ -60,7 +63,7 @@ impl OnForest for Shrink {
             ActionReport::new(&id, "shrink", actions(&shrunk.fates, "removed"), problem.as_ref());
         let mut text = report.table();
         if !shrunk.lost.is_empty() {
-            text.push_str(&format!("\nlost, or without a leader: {}", shrunk.lost.join(", ")));
+            text.push_str(&format!("\nstreams lost or left without a leader: {}", shrunk.lost.join(", ")));
         }
         report.lost = shrunk.lost;
         let report = report.billed(provider.bill().await, &mut text);

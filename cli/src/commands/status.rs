@@ -26,12 +26,15 @@ use crate::provider::{Context, OnForest, on};
 use crate::ui::Done;
 use crate::ui::table::{or_dash, table};
 
-/// `status`
+/// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus status grove
+  morpheus status grove -o wide --watch")]
 pub struct Status {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// Show it again and again, until Ctrl-C
+    /// Refresh the status until Ctrl-C
     #[arg(long, short)]
     pub watch: bool,
 }
@@ -75,13 +78,13 @@ impl OnForest for Status {
         let looks = provider.http().look(&forest.nodes.targets).await;
         let next = match fits {
             _ if forest.plan.status == record::Status::Removing => {
-                format!("it is half torn down; morpheus teardown {name} takes the rest")
+                format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
             true => match looks.iter().find(|look| look.health.is_err()) {
                 Some(Look { target, .. }) => report::revival(name, target.node.as_str()),
-                None => format!("morpheus logs {name}, morpheus connect {name}"),
+                None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
-            false => format!("morpheus grow {name} --repair, morpheus logs {name}"),
+            false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
         let report = report::status(name, &forest.plan.provider, &looks, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent);
@@ -103,7 +106,7 @@ impl OnForest for Status {
         let looks = Http::new()?.look(&targets).await;
         let report = report::status(forest.as_str(), provider.unwrap_or("unknown"), &looks, orphans);
         let way = connect(&report.client_urls);
-        Ok(shown(&report, &looks, &way, "look at the nodes named above", cx.ui.wide()))
+        Ok(shown(&report, &looks, &way, "investigate the unhealthy nodes listed above", cx.ui.wide()))
     }
 }
 
@@ -118,7 +121,7 @@ pub(super) fn strangers(registry: &Registry, forest: &ForestId) -> (Vec<Target>,
 
 /// Renders the status report.
 ///
-/// `way` explains how clients connect, `next` is the advice for an unhealthy forest, and `wide` adds the detailed
+/// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `wide` adds the detailed
 /// tables.
 fn shown(report: &StatusReport, looks: &[Look], way: &str, next: &str, wide: bool) -> Done {
     let name = &report.forest_id;
@@ -143,7 +146,7 @@ fn shown(report: &StatusReport, looks: &[Look], way: &str, next: &str, wide: boo
         text.push_str(&format!("\n\n{}\n", wide::text(looks)));
     }
     for orphan in &report.orphans {
-        text.push_str(&format!("\nleft over: {} {}", orphan.kind, plain::line(&orphan.id)));
+        text.push_str(&format!("\norphaned: {} {}", orphan.kind, plain::line(&orphan.id)));
     }
     if let Some(encryption) = encryption(looks) {
         text.push_str(&format!("\n{encryption}"));
@@ -167,7 +170,7 @@ fn encryption(looks: &[Look]) -> Option<String> {
     let until: Timestamp = first.until.parse().ok()?;
     let days = until.duration_since(Timestamp::now()).as_hours() / 24;
     Some(format!(
-        "encrypted: by certificates of the authority {}, good for {days} days or more",
+        "routes encrypted: CA {}, all certificates valid for at least {days} days",
         plain::line(&first.authority)
     ))
 }
@@ -186,7 +189,7 @@ fn notes(looks: &[Look]) -> BTreeSet<String> {
 pub(super) fn words(look: &Look) -> (&'static str, String) {
     match &look.health {
         Err(_) if look.varz.is_ok() => {
-            ("no agent", "its NATS server serves on, and its agent does not answer".to_owned())
+            ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
         }
         Err(why) => ("unreachable", why.clone()),
         Ok(health) if health.report.status == Verdict::Pass => ("pass", String::new()),

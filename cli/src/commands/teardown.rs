@@ -16,15 +16,18 @@ use crate::provider::{Context, OnForest};
 use crate::ui::interrupt::Halfway;
 use crate::ui::{Done, by_name};
 
-/// `teardown`
+/// Arguments of `morpheus teardown`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus teardown grove
+  morpheus teardown grove --data --yes")]
 pub struct Teardown {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// Of machines that you have: delete what the nodes stored, too
+    /// For SSH forests: also delete the nodes' data
     #[arg(long)]
     pub data: bool,
-    /// Of machines that you have: give up those that are not reached
+    /// For SSH forests: skip machines that are unreachable
     #[arg(long)]
     pub force: bool,
 }
@@ -41,14 +44,14 @@ impl OnForest for Teardown {
         let nodes = by_name(&plan.members);
         let what = match P::KEEPS_DATA && !self.data {
             true => {
-                format!("forest {name} will be gone for good; the data of {nodes} stays on their machines")
+                format!("forest {name} will be permanently removed; the data of {nodes} stays on the machines")
             }
-            false => format!("forest {name} and the data of {nodes} will be gone for good"),
+            false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
         };
         cx.ui.confirm(&what, name)?;
         let how = Taking { data: self.data, force: self.force };
         let mut progress = cx.ui.progress().leaving(Halfway {
-            rest: format!("what is left of forest {name} goes on running"),
+            rest: format!("the remaining nodes of forest {name} keep running"),
             next: format!("morpheus teardown {name}"),
             undo: None,
         });
@@ -73,7 +76,7 @@ impl OnForest for Teardown {
         };
         let report = ActionReport::new(id, "teardown", actions(&fates, "removed"), problem.as_ref());
         let mut text = match problem {
-            None => format!("{name} is gone"),
+            None => format!("{name} has been torn down"),
             Some(_) => report.table(),
         };
         let report = report.billed(provider.bill().await, &mut text);
@@ -94,5 +97,5 @@ fn problem(name: &str, fates: &[Fate]) -> Option<Failure> {
 }
 
 fn again(name: &str, reason: Reason, message: &str) -> Failure {
-    Failure::new(reason, format!("{message}\nnext: run it again: morpheus teardown {name}"))
+    Failure::new(reason, format!("{message}\nnext: run `morpheus teardown {name}` again"))
 }

@@ -17,21 +17,24 @@ use crate::provider::{Context, OnForest};
 use crate::ui::table::{or_dash, table};
 use crate::ui::{Done, counted};
 
-/// `upgrade`
+/// Arguments of `morpheus upgrade`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus upgrade grove --engine-binary ./nats-server
+  morpheus upgrade grove --agent-binary ./forest-agent")]
 pub struct Upgrade {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// The forest-agent that is to run
+    /// Path of the new forest-agent binary
     #[arg(long, value_name = "FILE")]
     pub agent: Option<PathBuf>,
-    /// The nats-server that is to run
+    /// Path of the new nats-server binary
     #[arg(long, value_name = "FILE")]
     pub engine: Option<PathBuf>,
-    /// Go back to an older nats-server, where it can read all streams
-    #[arg(long, requires = "engine")]
+    /// Allow an older nats-server, provided that it can read all streams
+    #[arg(long, requires = "engine_binary")]
     pub downgrade: bool,
-    /// How long to wait for each node until all are healthy again
+    /// How long to wait after each node until the forest is healthy again
     #[command(flatten)]
     pub timeout: Timeout,
 }
@@ -85,15 +88,16 @@ impl Upgrade {
             if failure.reason == Reason::StateFormat {
                 // The node is still running. It was skipped by the initial check, or its state changed afterwards.
                 let message = format!(
-                    "{}; {left} not upgraded. The forest still records the new agent for new nodes: run `morpheus upgrade {} \
-                     --agent FILE` with an agent that every node accepts",
+                    "{}; {left} not upgraded; the forest still records the new agent for new nodes, so run \
+                     `morpheus upgrade {} --agent-binary FILE` with an agent that every node accepts",
                     failure.message, self.forest
                 );
                 return Some(Failure::new(failure.reason, message));
             }
             let message = format!(
-                "{node} did not come back: {}; {left} left as before. Next: morpheus logs {} {node}; then run the upgrade \
-                 again to go on, or with the programs of before to go back, unless newer servers have written since",
+                "{node} did not recover after the upgrade: {}; {left} not upgraded\nnext: check `morpheus \
+                 logs {} {node}`, then run the upgrade again to resume; to roll back, run it with the \
+                 previous binaries, which works only if no newer server has written to the stores",
                 failure.message, self.forest
             );
             Some(Failure::new(failure.reason, message))
@@ -102,7 +106,7 @@ impl Upgrade {
         let report = ActionReport::new(&forest.plan.id, "upgrade", actions(fates, "pass"), problem.as_ref());
         let mut json = super::json(&report);
         json["engines"] = after.changes.iter().map(Change::json).collect();
-        json["fewer"] = after.fewer.clone().into();
+        json["stream_losses"] = after.fewer.clone().into();
         Done::new(json, text(&report, after)).with_problem(problem)
     }
 }
@@ -117,7 +121,7 @@ fn text(report: &ActionReport, after: &After) -> String {
     });
     let mut text = table(&["node", "address", "status", "engine"], rows);
     if let Some(why) = &after.uncounted {
-        text.push_str(&format!("\nwhat is in the streams was not counted: {why}"));
+        text.push_str(&format!("\ncould not check the streams for data loss: {why}"));
     }
     text
 }

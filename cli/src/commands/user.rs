@@ -41,8 +41,11 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// Interval between health probes.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// `user`
+/// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "Examples:
+  morpheus user add grove shop
+  morpheus user list grove")]
 pub enum User {
     /// Add a user with its own key, or change a user's permissions
     ///
@@ -50,42 +53,51 @@ pub enum User {
     /// keeps its key and its permissions, and each flag changes only its own part.
     Add(Add),
     /// Show a user's permissions and public key
+    #[command(after_help = "Examples:\n  morpheus user show grove shop")]
     Show {
-        /// The forest
+        /// Name of the forest
         forest: String,
-        /// The user
+        /// Name of the user
         #[arg(value_name = "NAME")]
         user: UserName,
     },
-    /// Show who may come in, and what they may do
+    /// List the users and their permissions
+    #[command(after_help = "Examples:\n  morpheus user list grove")]
     List {
-        /// The forest
+        /// Name of the forest
         forest: String,
     },
-    /// Let a client in no more; its connections end at once
+    /// Revoke a user and close its connections immediately
+    #[command(after_help = "Examples:\n  morpheus user remove grove shop")]
     Remove {
-        /// The forest
+        /// Name of the forest
         forest: String,
-        /// The user
+        /// Name of the user
         #[arg(value_name = "NAME")]
         user: String,
     },
-    /// Say from where clients may come
+    /// Set the networks that external clients may connect from
+    #[command(after_help = "Examples:
+  morpheus user from grove 192.0.2.0/24
+  morpheus user from grove any")]
     From {
-        /// The forest
+        /// Name of the forest
         forest: String,
-        /// Networks and addresses, like 192.0.2.0/24, or `any`
+        /// Networks or addresses, such as 192.0.2.0/24, or `any`
         #[arg(required = true, value_name = "NETWORK", value_parser = network)]
         networks: Vec<Source>,
     },
 }
 
-/// `user add`
+/// Arguments of `morpheus user add`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus user add grove shop
+  morpheus user add grove shop --publish 'orders.>' --subscribe 'orders.status.*'")]
 pub struct Add {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
-    /// A name for the user
+    /// Name of the user
     #[arg(value_name = "NAME")]
     pub user: UserName,
     #[command(flatten)]
@@ -100,7 +112,7 @@ fn network(text: &str) -> Result<Source, String> {
         return Ok(None);
     }
     let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map(Some).map_err(|_| "write a network like 192.0.2.0/24, an address, or any".to_owned())
+    network.map(Some).map_err(|_| "expected a network such as 192.0.2.0/24, an IP address, or `any`".to_owned())
 }
 
 impl User {
@@ -234,24 +246,24 @@ impl Add {
         let context = contexts.into_iter().find(|context| *context == ring.context(name));
         let (seed, ca) = (ring.seed(name), ring.authority());
         let mut text = format!(
-            "{name} can connect to {id} from outside\n\
+            "{name} can connect to {id} as an external client\n\
              servers:  {urls}\n\
-             key:      {}, for {name} alone\n\
+             key:      {} (secret; give it only to {name})\n\
              ca:       {}\n\
-             rights:   {}",
+             access:   {}",
             seed.display(),
             ca.display(),
             permissions::summary(&user.permissions)
         );
         if user.permissions.limits().is_some() {
-            text.push_str(&format!("\ninbox:    {}, which its program has to be told, too", user.inbox()));
+            text.push_str(&format!("\ninbox:    {} (set this as the client's inbox prefix)", user.inbox()));
         }
         let warnings = self.permissions.warnings(&user.permissions);
         text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
         if !reaches_any(&urls).await {
             text.push_str(&format!(
-                "\nnote:     none of them is reached from here; where a provider's firewall is in between: morpheus grow {id} \
-                 --repair"
+                "\nnote:     none of the servers is reachable from this machine; if the provider's \
+                 firewall blocks them, run `morpheus repair {id}`"
             ));
         }
         if let Some(context) = &context {
@@ -297,8 +309,8 @@ async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(
         let (node, Ok(health)) = (&look.target.node, &look.health) else { continue };
         if health.report.engine.kind != "nats-server" {
             let message =
-                format!("{node} runs {}, which takes no clients from outside", health.report.engine.kind);
-            return refuse(format!("{message}: they come by ssh (morpheus connect {id})"));
+                format!("{node} runs {}, which does not accept external clients", health.report.engine.kind);
+            return refuse(format!("{message}; use an SSH tunnel instead (`morpheus connect {id}`)"));
         }
     }
     missing_ca(id, secrets).map_or(Ok(()), refuse)
@@ -344,7 +356,7 @@ async fn followed<P: Provider>(
             };
             if report.outside.as_ref().map(|outside| &outside.users) != due.as_ref() {
                 behind.push(format!("{}: {}", target.node, complaint(&report)));
-                progress.at(target.node.as_str(), "hears who may come in");
+                progress.at(target.node.as_str(), "reloading users");
             }
         }
         let some_answer = silent.len() < forest.nodes.targets.len();
@@ -355,18 +367,18 @@ async fn followed<P: Provider>(
             let (id, nodes) = (&forest.plan.id, silent.join(", "));
             let message = match revoked {
                 Some(user) => format!(
-                    "the agent of {nodes} does not answer, so user {user} may keep its previous access there; run: morpheus \
-                     grow {id} --repair"
+                    "the agent on {nodes} is unreachable, so user {user} may keep its previous access \
+                     there; run `morpheus repair {id}`"
                 ),
                 None => format!(
-                    "no agent of {id} answers: {why}; what is asked for is written down, and holds once they do: morpheus \
-                     grow {id} --repair, then this again"
+                    "all agents of forest {id} are unreachable: {why}; the change is saved and takes \
+                     effect when they are back; run `morpheus repair {id}`, then this command again"
                 ),
             };
             return Some(Failure::new(Reason::AgentUnreachable, message));
         }
         if begun.elapsed() > FOLLOWING {
-            let message = format!("not all nodes follow yet: {}", behind.join("; "));
+            let message = format!("timed out waiting for all nodes to reload their users: {}", behind.join("; "));
             return Some(Failure::new(Reason::NotHealthy, message));
         }
         tokio::time::sleep(LOOK).await;
@@ -392,8 +404,8 @@ async fn remove<P: Provider>(
     let problem = followed(forest, &store.secrets(id)?, Some(name), progress).await;
     user.map_or(Ok(()), |user| ring.forget(&user))?;
     let mut text = match problem {
-        None => format!("{name} is let in no more, and its key is deleted here"),
-        Some(_) => format!("{name} is taken out, and not all nodes have done so yet"),
+        None => format!("revoked user {name} and deleted its key from this machine"),
+        Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
     // Keys are replaced by `remove` and `add`, and a plain `add` would create an unrestricted user.
     if let Some(removed) = clients.users.iter().find(|user| user.name.as_str() == name) {
@@ -416,19 +428,20 @@ fn allowed_networks(sources: &[Source]) -> Result<Option<Vec<String>>, Failure> 
 async fn from<P: Provider>(forest: &Forest<'_, P>, nets: Option<Vec<String>>) -> Result<Done, Failure> {
     let (id, store) = (&forest.plan.id, forest.provider.store());
     store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(nets.as_deref())))?;
-    let from = nets.as_ref().map_or_else(|| "everywhere".to_owned(), |nets| nets.join(", "));
+    let from = nets.as_ref().map_or_else(|| "any address".to_owned(), |nets| nets.join(", "));
     let mut text =
-        format!("clients of {id} may come from {from}; the nodes' firewalls follow within seconds");
+        format!("clients of {id} may connect from {from}; the nodes update their firewalls within seconds");
     let has_none = |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
     let reports = forest.reports().await.into_iter().flatten();
     let open: Vec<String> = reports.filter(has_none).map(|report| report.node_id).collect();
     if !open.is_empty() {
         text.push_str(&format!(
-            "\nnote:     no firewall of ours stands on {}, where everybody can come",
+            "\nnote:     forest-agent manages no firewall on {}, so clients can connect there from any \
+             address",
             open.join(", ")
         ));
     }
-    Ok(Done::new(json!({"forest_id": id.as_str(), "from": nets, "not_guarded": open}), text))
+    Ok(Done::new(json!({"forest_id": id.as_str(), "from": nets, "no_firewall": open}), text))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
@@ -447,7 +460,7 @@ fn show(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Done, F
     let mut text = format!(
         "user:     {name}\n\
          nkey:     {}\n\
-         rights:   {}\n\
+         access:   {}\n\
          inbox:    {}\n\
          from:     {}",
         user.key,
@@ -473,20 +486,20 @@ fn listed(forest: &ForestId, secrets: &Secrets) -> Done {
     let left_out = match &clients.unreadable[..] {
         [] => String::new(),
         names => format!(
-            "\nleft out, for they make no sense: {}; morpheus user remove {forest} NAME",
+            "\nignored invalid user entries: {}; delete them with `morpheus user remove {forest} NAME`",
             names.join(", ")
         ),
     };
     if clients.users.is_empty() {
         let text = format!(
-            "nobody comes in to {forest} from outside; next: morpheus user add {forest} NAME{left_out}"
+            "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{left_out}"
         );
         return Done::new(json, text);
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
-    let from = clients.from.as_ref().map_or_else(|| "everywhere".to_owned(), |from| from.join(", "));
-    let text = format!("{}\nthey may come from {from}{left_out}", table(&["user", "rights"], rows));
+    let from = clients.from.as_ref().map_or_else(|| "any address".to_owned(), |from| from.join(", "));
+    let text = format!("{}\nclients may connect from {from}{left_out}", table(&["user", "permissions"], rows));
     Done::new(json, text)
 }
 

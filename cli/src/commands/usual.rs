@@ -10,10 +10,13 @@ use crate::files;
 use crate::provider::{self, Context};
 use crate::ui::Done;
 
-/// `use`
+/// Arguments of `morpheus use`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus use grove
+  morpheus use")]
 pub struct Use {
-    /// The forest; left out: which one it is now
+    /// Forest to make the default; omit it to print the current default
     pub forest: Option<String>,
 }
 
@@ -39,7 +42,7 @@ pub(crate) fn meant(env: &Environment) -> Option<String> {
 pub(super) fn run(args: &Use, cx: &Context<'_>) -> Result<Done, Failure> {
     let Some(forest) = &args.forest else {
         let now = usual(cx.env);
-        let text = now.clone().unwrap_or_else(|| "none: morpheus use FOREST".to_owned());
+        let text = now.clone().unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
         return Ok(Done::new(json!({"forest_id": now}), text));
     };
     let (known, problem) = provider::list(cx)?;
@@ -51,15 +54,16 @@ pub(super) fn run(args: &Use, cx: &Context<'_>) -> Result<Done, Failure> {
     let dir = cx.env.xdg("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
         Failure::new(
             Reason::LocalState,
-            format!("neither HOME nor XDG_STATE_HOME is set: export {VARIABLE}={forest}"),
+            format!("cannot save the default forest because neither HOME nor XDG_STATE_HOME is set; run \
+                 `export {VARIABLE}={forest}` instead"),
         )
     })?;
     let path = dir.join(FILE);
     files::make_dir(path.parent().unwrap_or(&dir))?;
     files::replace(&path, &format!("{forest}\n"))?;
-    let mut text = format!("commands without a forest's name are about {forest} now");
+    let mut text = format!("the default forest is now {forest}");
     if let Some(other) = cx.env.get(VARIABLE).filter(|other| other != forest) {
-        text.push_str(&format!(", but here, where {VARIABLE} says {other}"));
+        text.push_str(&format!(", but {VARIABLE}={other} overrides it in this shell"));
     }
     Ok(Done::new(json!({"forest_id": forest}), text))
 }

@@ -25,10 +25,13 @@ use crate::provider::{Context, OnForest};
 use crate::ui::{Done, Ui};
 use errands::Found;
 
-/// `watch`
+/// Arguments of `morpheus watch`.
 #[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus watch grove
+  morpheus watch grove --json")]
 pub struct Watch {
-    /// The forest
+    /// Name of the forest
     pub forest: String,
 }
 
@@ -46,7 +49,7 @@ trait Ground {
     /// Returns the current nodes, or `None` if the forest no longer exists or the registry cannot be read.
     async fn nodes(&self) -> Option<Nodes>;
 
-    /// Sends the log lines of a node to `to` until the receiver is dropped.
+    /// Sends the log lines of a node to `sender` until the receiver is dropped.
     async fn write(&self, node: NodeId, to: mpsc::UnboundedSender<Found>) -> Result<(), Failure>;
 }
 
@@ -101,7 +104,8 @@ impl Ground for Strangers {
 
     async fn write(&self, node: NodeId, _: mpsc::UnboundedSender<Found>) -> Result<(), Failure> {
         let message =
-            format!("{node} was not planted by morpheus: on its machine, journalctl -u forest-agent");
+            format!("cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
+                 forest-agent` on its machine");
         Err(Failure::new(Reason::NotSupported, message))
     }
 }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     const LATER: &str = "machine:\n  provider: hetzner\n  hetzner: { server_type: cx22, server_type_fallback: [cpx11], image: ubuntu-24.04 }\n  \
-                         ssh: { key_name: laptop, key_path: \"\" }\n  ipv4: { enabled: false }\n\
+                         ssh: { key_name: workstation, key_path: \"\" }\n  ipv4: { enabled: false }\n\
                          dns: { provider: none, domain: example.org, ttl: 300 }\n\
                          storage:\n  provider: storagebox\n  storagebox: { host: u1.example.org, username: u1, password: \"${STORAGEBOX_PASSWORD}\" }\n\
                          provisioning: { readiness_timeout: 5m, ssh_port: 22 }\nsecrets: { hetzner_api_token: \"\" }\n";
@@ -169,11 +169,11 @@ mod tests {
         ];
         assert_eq!(
             told(LATER, &names),
-            ["hetzner", "cx22", "", "laptop", "https://u1.example.org/morpheus/registry.json"]
+            ["hetzner", "cx22", "", "workstation", "https://u1.example.org/morpheus/registry.json"]
         );
         assert_eq!(told(FIRST, &names), ["hetzner", "cx23", "nbg1", "main", ""]);
         assert_eq!(left_aside(LATER), ["dns", "provisioning"]);
-        assert_eq!(left_aside(FIRST), [""; 0], "nothing of it is lost");
+        assert_eq!(left_aside(FIRST), [""; 0], "every legacy value must be mapped");
     }
 
     #[test]

@@ -17,7 +17,7 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
     while let Some((before, behind)) = rest.split_once("${") {
         let name = behind.split_once('}').filter(|(name, _)| is_name(name));
         let Some((name, after)) = name else {
-            return Err(("`${` begins no variable".to_owned(), "write ${NAME}".to_owned()));
+            return Err(("`${` is not followed by a valid variable name and `}`".to_owned(), "use the form ${NAME}".to_owned()));
         };
         if !is_own(name) {
             return Err(strange(name));
@@ -25,7 +25,7 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
         let Some(value) = env.get(name) else {
             return Err((
                 format!("the variable {name} is not set"),
-                format!("export {name}=…, or write the value here"),
+                format!("export {name}=…, or put the value in the file"),
             ));
         };
         out.push_str(before);
@@ -44,10 +44,10 @@ pub fn stranger(text: &str) -> Option<(String, String)> {
 
 fn strange(name: &str) -> (String, String) {
     let what = format!(
-        "the variable {name} may not stand here: only STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and names that \
-         begin with MORPHEUS_ may"
+        "the variable {name} is not allowed: only STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and \
+         names that start with MORPHEUS_ are expanded"
     );
-    (what, format!("export it as MORPHEUS_{name}, and write ${{MORPHEUS_{name}}}"))
+    (what, format!("export it as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
 }
 
 fn is_name(name: &str) -> bool {
@@ -75,12 +75,13 @@ mod tests {
             ("AWS_SECRET", "s3cret"),
         ]);
         assert_eq!(expand("x${MORPHEUS_A}y${MORPHEUS_A}", &env), Ok("x1y1".to_owned()));
-        assert_eq!(expand("${HCLOUD_TOKEN}", &env), Ok("${MORPHEUS_A}".to_owned()), "once, not again");
+        assert_eq!(expand("${HCLOUD_TOKEN}", &env), Ok("${MORPHEUS_A}".to_owned()),
+            "expansion must not be recursive");
         assert_eq!(expand("$A $ {A}", &env), Ok("$A $ {A}".to_owned()));
         assert!(expand("${MORPHEUS_C}", &env).unwrap_err().0.contains("MORPHEUS_C is not set"));
         assert!(expand("${A", &env).is_err() && expand("${}", &env).is_err());
         let (what, remedy) = expand("${AWS_SECRET}", &env).unwrap_err();
-        assert!(what.contains("AWS_SECRET may not stand here") && remedy.contains("${MORPHEUS_AWS_SECRET}"));
+        assert!(what.contains("AWS_SECRET is not allowed") && remedy.contains("${MORPHEUS_AWS_SECRET}"));
         assert_eq!(stranger("${MORPHEUS_A}${AWS_SECRET}"), Some((what, remedy)));
         assert_eq!(stranger("${STORAGEBOX_PASSWORD}${HETZNER_API_TOKEN}$"), None);
         assert!(is_reference("${A_1}") && !is_reference("a${A}") && !is_reference("${A}${B}"));

@@ -28,7 +28,7 @@ pub struct Found {
     pub fresh: PathBuf,
 }
 
-/// Locates the configuration file: `named` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
+/// Locates the configuration file: `explicit_path` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
 pub fn find(named: Option<&Path>, env: &Environment) -> Found {
     let named = named.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
     if let Some(path) = named {
@@ -55,11 +55,11 @@ impl Found {
         self.path.ok_or_else(|| {
             // Older versions read this file implicitly.
             let here = match Path::new(NAME).exists() {
-                true => "; the config.yaml of this directory is read only if it is named: --config config.yaml",
+                true => "; to use the config.yaml in the current directory, pass --config config.yaml",
                 false => "",
             };
             let message = format!(
-                "no configuration: looked for {}; morpheus init writes one with comments on what to get where{here}",
+                "no configuration file found (searched {}); run `morpheus init` to create one{here}",
                 searched.join(", ")
             );
             Failure::new(Reason::ConfigUnreadable, message)
@@ -75,16 +75,17 @@ pub fn load(path: &Path) -> Result<String, ConfigError> {
     yaml::load_if(path, |meta: &Metadata| objection(meta.uid(), meta.mode(), geteuid().as_raw()))
 }
 
-/// Checks that the user `me` can trust a file with this owner and mode. An error holds the problem and the remedy.
+/// Checks that the user `current_uid` can trust a file with this owner and mode. An error holds the problem and the
+/// remedy.
 fn objection(owner: u32, mode: u32, me: u32) -> Result<(), (String, &'static str)> {
     if owner != me && owner != 0 {
         let what =
-            format!("belongs to another user ({owner}), who could have passwords and tokens sent anywhere");
-        return Err((what, "look into it, and make a copy of your own"));
+            format!("is owned by another user (uid {owner}), who could redirect your passwords and tokens");
+        return Err((what, "review the file, then use a copy that you own"));
     }
     if mode & 0o022 != 0 {
-        let what = "can be written by others, who could have passwords and tokens sent anywhere".to_owned();
-        return Err((what, "look into it, then chmod go-w it"));
+        let what = "is writable by other users, who could redirect your passwords and tokens".to_owned();
+        return Err((what, "review the file, then run chmod go-w on it"));
     }
     Ok(())
 }

@@ -126,7 +126,7 @@ fn texts(table: &Table<'_>, keys: &[&'static str]) -> Result<(), Problem> {
 
 fn one_of<'a>(field: &Field<'_>, known: &[&'a str], text: &str) -> Result<&'a str, Problem> {
     known.iter().copied().find(|known| *known == text).ok_or_else(|| {
-        field.problem(format!("`{text}` is not known here"), format!("write {}", known.join(" or ")))
+        field.problem(format!("unknown value `{text}`"), format!("use {}", known.join(" or ")))
     })
 }
 
@@ -147,7 +147,7 @@ fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
     };
     let binary = text("binary")?.map(PathBuf::from);
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
-        return Err(table.problem("engine.binary", "is not an absolute path", "begin it with a slash"));
+        return Err(table.problem("engine.binary", "is not an absolute path", "use a path that starts with /"));
     }
     let download = match (text("download_url")?, text("sha256")?) {
         (None, None) => None,
@@ -156,11 +156,12 @@ fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
             return Err(table.problem(
                 "engine.sha256",
                 "missing",
-                "add what `sha256sum FILE` prints: what is fetched is run",
+                "set it to the output of `sha256sum FILE`, so that the download can be verified",
             ));
         }
         (None, Some(_)) => {
-            return Err(table.problem("engine.download_url", "missing", "say where to fetch it"));
+            return Err(table.problem("engine.download_url", "missing",
+                "set it to the URL of the engine binary"));
         }
     };
     Ok(Engine { kind, binary, download })
@@ -172,16 +173,16 @@ fn download(table: &Table<'_>, url: &str, sha256: &str) -> Result<Download, Prob
     let Some(url) = parsed else {
         return Err(table.problem(
             "engine.download_url",
-            "is no https, http or file URL",
-            "write https://host/path",
+            "is not an https, http or file URL",
+            "use the form https://host/path",
         ));
     };
     if !url.username().is_empty() || url.password().is_some() {
-        let what = "holds a user name or a password, which would end up in logs";
+        let what = "contains a user name or a password, which would end up in logs";
         return Err(table.problem("engine.download_url", what, "use a URL without them"));
     }
     let sha256 = sha256.parse().map_err(|err: NotSha256| {
-        table.problem("engine.sha256", err.to_string(), "write what `sha256sum FILE` prints")
+        table.problem("engine.sha256", err.to_string(), "use the output of `sha256sum FILE`")
     })?;
     Ok(Download { url, sha256 })
 }

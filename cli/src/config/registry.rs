@@ -84,7 +84,7 @@ pub(super) fn both_doors(text: &str, env: &Environment) -> Result<Option<(Place,
 }
 
 /// Builds the SMB mount source. The main account's share is named `backup`, and a subaccount's share is named after its
-/// user. `folders` is the directory part of the WebDAV URL.
+/// user. `dir_segments` is the directory part of the WebDAV URL.
 pub fn source(host: &str, username: &str, folders: &[String]) -> String {
     let share = if username.contains("-sub") { username } else { "backup" };
     let below: String = folders.iter().map(|folder| format!("/{folder}")).collect();
@@ -97,7 +97,7 @@ fn directory(table: &Table<'_>, env: &Environment) -> Result<Option<RegistryAt>,
     };
     let path = PathBuf::from(expand::text(&field, env)?);
     if !path.is_absolute() || path.extension().is_none_or(|extension| extension != "json") {
-        let remedy = "write the whole path of the file, like /mnt/forest/registry.json";
+        let remedy = "use the file's full path, such as /mnt/forest/registry.json";
         return Err(field.problem("is not the absolute path of a .json file", remedy));
     }
     Ok(Some(RegistryAt::Directory(path)))

@@ -36,18 +36,18 @@ fn errors_name_key_line_and_column_but_no_secret() {
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
         (
             "machine: { provider: aws }",
-            ":3:22: machine.provider: `aws` is not known here; write hetzner or local",
+            ":3:22: machine.provider: unknown value `aws`; use hetzner or local",
         ),
         ("engine: { binary: nats }", "engine.binary: is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),
         ("engine: { download_url: \"https://x/y\" }", "engine.sha256: missing"),
         (
             "engine: { download_url: \"https://u:hunter2@x/y\", sha256: \"00\" }",
-            "holds a user name or a password",
+            "contains a user name or a password",
         ),
         ("engine: { download_url: \"https://x/y\", sha256: \"00\" }", "engine.sha256: has 2 characters"),
         ("machine: { ipv4: { enabled: perhaps } }", "neither true nor false"),
-        ("machine: [", "not YAML"),
+        ("machine: [", "invalid YAML"),
     ] {
         let message = refusal(&format!("{password}{lines}\n"));
         assert!(message.contains(part), "{lines}: {message}");

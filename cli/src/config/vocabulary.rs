@@ -14,7 +14,7 @@ pub const VOCABULARY: Vocabulary = Vocabulary {
         ("engine", &["kind", "binary", "download_url", "sha256"]),
         ("secrets", &["hetzner_api_token"]),
     ],
-    nothing: "write at least `machine: { provider: local }`",
+    nothing: "add at least `machine: { provider: local }`",
     instead,
 };
 

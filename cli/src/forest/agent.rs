@@ -46,11 +46,11 @@ pub async fn check_state(path: &Path, node: &str, state_dir: &Path) -> Result<()
             stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("no answer within {} s", CHECK_STATE_TIMEOUT.as_secs()),
+        Err(_) => format!("timed out after {} s", CHECK_STATE_TIMEOUT.as_secs()),
     };
     let message = format!(
-        "{} cannot read the state of {node} ({cause}). Nothing was changed. Pass --agent a version that supports \
-         this node's state format",
+        "{} cannot read the state of {node} ({cause}); nothing was changed; pass --agent-binary a version \
+         that supports this node's state format",
         path.display()
     );
     Err(Failure::new(Reason::StateFormat, message))
@@ -71,7 +71,7 @@ pub async fn run(
     progress: &mut Progress,
 ) -> Result<Value, Failure> {
     let failed = |err: std::io::Error| {
-        let message = format!("cannot run forest-agent {} for {node}: {err}", arguments.join(" "));
+        let message = format!("failed to run `forest-agent {}` on {node}: {err}", arguments.join(" "));
         Failure::new(Reason::AgentStart, message)
     };
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
@@ -106,7 +106,8 @@ pub async fn run(
             return Ok(value);
         }
         let message =
-            format!("{node}: what answered forest-agent {} is no forest-agent", arguments.join(" "));
+            format!("{node}: `forest-agent {}` did not print a JSON result, so the binary may not be \
+                 forest-agent", arguments.join(" "));
         return Err(Failure::new(Reason::AgentUnreachable, message));
     }
     let error = &value["error"];
@@ -120,7 +121,7 @@ pub async fn run(
 
 /// Returns whether the JSON result of `leave` confirms that the node has moved or given up all its data.
 pub fn emptied(result: &Value) -> bool {
-    result["emptied"] == true
+    result["evacuated"] == true
 }
 
 /// Returns the streams that `leave` destroyed or that `forget` left without a leader, from the command's JSON result.

@@ -29,7 +29,8 @@ impl Bill {
         let parts: Vec<String> = parts.collect();
         (!parts.is_empty()).then(|| {
             format!(
-                "costs:    {} of morpheus, {monthly:.2} {currency} a month without tax, traffic and IPv4 addresses",
+                "cost:     {monthly:.2} {currency} per month for {} managed by morpheus, excluding tax, \
+                 traffic and IPv4 addresses",
                 parts.join(" and ")
             )
         })
@@ -51,9 +52,10 @@ mod tests {
         let line = bill(3, 1, 13.67).in_words().unwrap();
         assert_eq!(
             line,
-            "costs:    3 servers and 1 Storage Box of morpheus, 13.67 EUR a month without tax, traffic and IPv4 addresses"
+            "cost:     13.67 EUR per month for 3 servers and 1 Storage Box managed by morpheus, excluding \
+             tax, traffic and IPv4 addresses"
         );
-        assert!(bill(0, 2, 6.4).in_words().unwrap().contains("    2 Storage Boxes of"));
+        assert!(bill(0, 2, 6.4).in_words().unwrap().contains("for 2 Storage Boxes managed"));
         assert_eq!(bill(0, 0, 0.0).in_words(), None);
     }
 }

@@ -66,7 +66,7 @@ impl Due {
                 format!("{missing} of its {} peers not found in the registry yet", self.peers)
             }
             _ if report.is_settled() && self.keeps_witness(report) => {
-                "the group's witness, which is not needed any more, is on its way out".to_owned()
+                "removing the witness from the meta group, which no longer needs it".to_owned()
             }
             _ => complaint(report),
         }
@@ -84,7 +84,7 @@ pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
     if let Some((_, check)) = of_step(report) {
         // The agent or the forest's founder is about to write these.
         let soon = [Reason::EntryMissing, Reason::EntryDiffers, Reason::SecretsMissing];
-        return soon.iter().any(|reason| check.is(*reason)).then_some("entering itself in the registry");
+        return soon.iter().any(|reason| check.is(*reason)).then_some("adding itself to the registry");
     }
     let checks = report.checks.iter();
     [
@@ -92,14 +92,14 @@ pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
             &[Reason::Starting, Reason::EngineStarting, Reason::NatsUnreachable, Reason::NatsUnhealthy][..],
             "the NATS server is starting",
         ),
-        (&[Reason::JetstreamNoLeader, Reason::JetstreamNoAnswer], "JetStream is waiting for its leader"),
+        (&[Reason::JetstreamNoLeader, Reason::JetstreamNoAnswer], "waiting for a JetStream meta leader"),
         (&[Reason::PeerUnreachable, Reason::PeerNoRoute], "waiting for the other nodes"),
-        (&[Reason::MemberNotCurrent], "catching up with the others"),
+        (&[Reason::MemberNotCurrent], "catching up with the meta group"),
     ]
     .into_iter()
     .find(|(usual, _)| usual.iter().any(|reason| checks.iter().any(|(_, check)| check.is(*reason))))
     .map(|(_, words)| words)
-    .or_else(|| (report.step != "ready" && report.is_settled()).then_some("at its last steps"))
+    .or_else(|| (report.step != "ready" && report.is_settled()).then_some("finishing startup"))
 }
 
 /// Explains why a node is unhealthy. The check of its current step comes first, because the other failures follow from
@@ -131,7 +131,7 @@ pub fn complaint(report: &HealthReport) -> String {
 
 fn told(key: CheckName, check: &Check) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
-    let output = if check.output.is_empty() { "not well" } else { &check.output };
+    let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
     plain::line(&format!("{key}: {output}{reason}"))
 }
 
@@ -151,7 +151,7 @@ mod tests {
         let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
         serde_json::from_value(json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
-            "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
             "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
             "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,
         }))

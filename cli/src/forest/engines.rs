@@ -81,8 +81,8 @@ pub async fn may_join(registry: &Registry, forest: &ForestId, program: &Path) ->
         return Ok(());
     }
     let message = format!(
-        "the nodes of {forest} run {newest}, and {}, which a new one would run, is {next}: it could lose what they share; \
-         put a server of {newest} or newer there; nothing was changed",
+        "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {next} and could \
+         lose replicated data; replace it with {newest} or newer; nothing was changed",
         program.display()
     );
     Err(Failure::new(Reason::EngineDowngrade, message))
@@ -155,7 +155,7 @@ impl Before {
         Self { runs, wrote, untold, streams }
     }
 
-    /// Checks that a server of version `next` may be started on every node's store.
+    /// Checks that a server of version `new_version` may be started on every node's store.
     ///
     /// # Errors
     /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
@@ -165,8 +165,9 @@ impl Before {
         let newest = self.wrote.values().max();
         if let Some(node) = self.untold.first().filter(|_| newest.is_none_or(|newest| next < *newest)) {
             let message = format!(
-                "nobody tells which server wrote the store of {node}, and an older one could destroy messages there; run it \
-                 again once morpheus status says that the node is well; nothing was changed"
+                "cannot determine which nats-server version wrote the store of {node}, and an older \
+                 version could destroy its messages; retry once `morpheus status` shows the node as \
+                 healthy; nothing was changed"
             );
             return Err(Failure::new(Reason::AgentUnreachable, message));
         }
@@ -177,18 +178,19 @@ impl Before {
             };
             let streams = match &self.streams {
                 _ if !downgrade => {
-                    let why = "it may not read all of it; if it has to be, --downgrade looks whether it can";
+                    let why = "an older server may be unable to read the store; pass --downgrade to check the \
+                         streams and continue if they are compatible";
                     return Err(refused(node, *newest, next, why));
                 }
                 Err(why) => {
-                    let why = format!("nobody can tell which streams it could not read: {why}");
+                    let why = format!("failed to list the streams to check their compatibility: {why}");
                     return Err(refused(node, *newest, next, &why));
                 }
                 Ok(streams) => streams.above(level),
             };
             if !streams.is_empty() {
                 let why =
-                    format!("it cannot read these streams, which use what is newer: {}", streams.join(", "));
+                    format!("these streams use features that it does not support: {}", streams.join(", "));
                 return Err(refused(node, *newest, next, &why));
             }
         }
@@ -226,7 +228,7 @@ impl Before {
 
 fn refused(node: &NodeId, newest: Version, next: Version, why: &str) -> Failure {
     let message =
-        format!("{newest} wrote the store of {node}, and this server is {next}: {why}; nothing was changed");
+        format!("refusing to downgrade {node} from nats-server {newest} to {next}: {why}; nothing was changed");
     Failure::new(Reason::EngineDowngrade, message)
 }
 
@@ -254,7 +256,8 @@ impl After {
     pub fn problem(&self) -> Option<Failure> {
         (!self.fewer.is_empty()).then(|| {
             let message = format!(
-                "there is less in the streams than before: {}; what no client has deleted meanwhile was lost",
+                "streams have less data than before the upgrade: {}; unless clients deleted it in the \
+                 meantime, this data was lost",
                 self.fewer.join("; ")
             );
             Failure::new(Reason::NotHealthy, message)
@@ -293,7 +296,7 @@ mod tests {
         assert_eq!(refused.reason, Reason::EngineDowngrade);
         assert!(refused.message.contains("2.15.1") && refused.message.contains("is 2.12.8"), "{refused}");
         assert_eq!(may_join(&registry, &grove, &program("2.15.1")).await, Ok(()));
-        assert_eq!(may_join(&registry, &wood, &program("2.12.8")).await, Ok(()), "nobody told");
+        assert_eq!(may_join(&registry, &wood, &program("2.12.8")).await, Ok(()), "no version is recorded");
         let refused = may_join(&registry, &wood, &program("2.11.11")).await.unwrap_err();
         assert_eq!(refused.reason, Reason::EngineUnsupported);
     }
@@ -317,13 +320,13 @@ mod tests {
         }
         let untold = vec!["n-2".parse().unwrap()];
         let away = Before { untold: untold.clone(), ..before("2.12.8", Ok(Inventory::default())) };
-        assert_eq!(away.allows("2.15.1".parse().unwrap(), false), Ok(()), "the others tell enough");
+        assert_eq!(away.allows("2.15.1".parse().unwrap(), false), Ok(()), "the other nodes' versions are sufficient");
         let unknown = Before { untold, wrote: BTreeMap::new(), ..away };
         assert_eq!(
             unknown.allows("2.15.1".parse().unwrap(), true).unwrap_err().reason,
             Reason::AgentUnreachable
         );
-        let silent = before("2.15.1", Err("no answer".to_owned()));
+        let silent = before("2.15.1", Err("no response".to_owned()));
         assert!(silent.allows("2.14.6".parse().unwrap(), true).is_err());
     }
 }

@@ -71,8 +71,8 @@ impl Seen<'_> {
             status: Status::Warn,
             nodes: Vec::new(),
             reason: None,
-            message: format!("the {} {} belongs to no node", orphan.kind, plain::line(&orphan.id)),
-            next: format!("morpheus grow {} --repair", self.forest),
+            message: format!("orphaned {} {} belongs to no node", orphan.kind, plain::line(&orphan.id)),
+            next: format!("run `morpheus repair {}`", self.forest),
         }));
         // The sort is stable, so causes stay ahead of their consequences.
         found.sort_by_key(|finding| std::cmp::Reverse(finding.status));
@@ -84,7 +84,7 @@ impl Seen<'_> {
             status: Status::Fail,
             nodes: Vec::new(),
             reason: Some(err.reason.into()),
-            message: format!("nobody tells of the nodes' machines: {}", err.message),
+            message: format!("failed to list the forest's machines: {}", err.message),
             next: self.remedy(err.reason),
         }
     }
@@ -129,10 +129,11 @@ impl Seen<'_> {
             nodes: holding().map(|report| report.node_id.clone()).collect(),
             reason: None,
             message: match most {
-                1 => "a stream takes nothing in: nobody leads it".to_owned(),
-                _ => format!("{most} streams take nothing in: nobody leads them"),
+                1 => "1 stream has no leader and rejects writes".to_owned(),
+                _ => format!("{most} streams have no leader and reject writes"),
             },
-            next: "wait for a minute; where it stays so, forest-agent restart, on one of these nodes after the other".to_owned(),
+            next: "wait a minute; if the problem persists, run `forest-agent restart` on these nodes, one at \
+                 a time".to_owned(),
         })
     }
 
@@ -155,19 +156,20 @@ impl Seen<'_> {
         };
         let what = match dead.len() {
             lost if lost * 2 >= all && all > 1 => {
-                format!("{lost} of {all} nodes are away, and the rest elects no leader for JetStream: ")
+                format!("{lost} of {all} nodes are unreachable, so JetStream cannot elect a meta leader: ")
             }
             _ => String::new(),
         };
         let gone = dead.first().map_or_else(String::new, |(node, _)| node.clone());
         let next = match all {
-            1 => format!("morpheus grow {forest} --repair"),
+            1 => format!("run `morpheus repair {forest}`"),
             _ => format!(
-                "morpheus grow {forest} --repair; where a machine is gone for good: morpheus shrink {forest} {gone} --force"
+                "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink \
+                 {forest} {gone} --force`"
             ),
         };
-        let repair = format!("morpheus grow {forest} --repair");
-        let alone = finding(alone, "its server serves on, and its agent is silent: ", repair);
+        let repair = format!("run `morpheus repair {forest}`");
+        let alone = finding(alone, "the agent is unreachable, but the NATS server is still running: ", repair);
         finding(dead, &what, next).into_iter().chain(alone).collect()
     }
 
@@ -204,7 +206,7 @@ impl Seen<'_> {
                     message: plain::line(if words.is_empty() { name.as_str() } else { words }),
                     next: match reason {
                         Some(reason) => self.remedy(reason),
-                        None => format!("morpheus logs {} {}", self.forest, report.node_id),
+                        None => format!("run `morpheus logs {} {}`", self.forest, report.node_id),
                     },
                 });
             }
@@ -262,7 +264,7 @@ impl Seen<'_> {
             message: format!("the clock is {} s {way} this machine's", seconds.abs()),
             nodes: off.into_iter().map(|(node, _)| node).collect(),
             reason: None,
-            next: "timedatectl set-ntp true, on each machine whose clock is wrong; this one's may be it"
+            next: "run `timedatectl set-ntp true` on each machine whose clock is wrong, which may be this one"
                 .to_owned(),
         })
     }
@@ -280,13 +282,13 @@ impl Seen<'_> {
                 nodes: Vec::new(),
                 reason: None,
                 message: format!(
-                    "the nodes run {what} of several versions: {}",
+                    "the nodes run different versions of {what}: {}",
                     plain::line(&versions.join(", "))
                 ),
-                next: format!("morpheus upgrade {} {option} FILE", self.forest),
+                next: format!("run `morpheus upgrade {} {option} FILE`", self.forest),
             })
         };
-        [several("agents", "--agent", &agents), several("NATS servers", "--engine", &engines)]
+        [several("forest-agent", "--agent-binary", &agents), several("nats-server", "--engine-binary", &engines)]
             .into_iter()
             .flatten()
             .collect()

@@ -18,16 +18,16 @@ pub(crate) async fn fetch(name: &str, from: &Download, progress: &mut Progress) 
     let shown = printable(&from.url);
     let failed = |why: &str| {
         let message =
-            format!("{name} was not fetched from {shown}: {why}; {}", Reason::DownloadFailed.remedy());
+            format!("failed to download {name} from {shown}: {why}; {}", Reason::DownloadFailed.remedy());
         Failure::new(Reason::DownloadFailed, message)
     };
     let bytes = match from.url.scheme() {
         "file" => {
-            let path = from.url.to_file_path().map_err(|()| failed("it names no file of this machine"))?;
+            let path = from.url.to_file_path().map_err(|()| failed("the URL is not a local file path"))?;
             std::fs::read(path).map_err(|err| failed(&err.to_string()))?
         }
         _ => {
-            let label = format!("fetching {name}");
+            let label = format!("downloading {name}");
             let body =
                 download::get(&from.url, STALL, |done, total| progress.part(&label, done, total)).await;
             body.map_err(|err| failed(&err.to_string()))?
@@ -36,7 +36,7 @@ pub(crate) async fn fetch(name: &str, from: &Download, progress: &mut Progress) 
     let sha256 = Sha256::of(&bytes);
     if sha256 != from.sha256 {
         let message = format!(
-            "{name}: what is at {shown} has the SHA-256 {sha256}, and engine.sha256 says {}",
+            "checksum mismatch for {name}: {shown} has the SHA-256 {sha256}, but engine.sha256 is {}",
             from.sha256
         );
         return Err(Failure::new(Reason::DownloadSha256, message));

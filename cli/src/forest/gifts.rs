@@ -72,13 +72,13 @@ impl Gifts {
 pub fn taken_over(gifts: &Gifts, values: &[(String, Secret)]) -> String {
     let unknown = values.iter().filter(|(name, _)| !gifts.secrets.contains(name));
     let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
-    let next = "an engine takes changed ones over when it is restarted: on its node, forest-agent restart";
+    let next = "the new values take effect when an engine restarts; run `forest-agent restart` on each node";
     if unknown.is_empty() {
         return next.to_owned();
     }
     format!(
-        "{next}\nthe nodes were not planted with {0}: first add {0} to engine.secrets in /etc/morpheus/agent.yaml on \
-         each, then systemctl reload forest-agent",
+        "{next}\nthe nodes are not configured to pass on {0}: on each node, first add {0} to \
+         engine.secrets in /etc/morpheus/agent.yaml and run `systemctl reload forest-agent`",
         unknown.join(", ")
     )
 }
@@ -137,13 +137,13 @@ pub fn variables(
         match variable::objection(name) {
             Some(why) if variable::is_name(name) => return Err(usage(format!("{name} {why}"))),
             Some(_) => {
-                let message = "a variable is given by its name alone, and its value taken from the environment: everybody \
-                               on this machine can read arguments";
+                let message = "pass only the name of a variable and export its value in the environment, because \
+                     other users on this machine can read command-line arguments";
                 return Err(usage(message.to_owned()));
             }
             None => {}
         }
-        let value = env.get(name).ok_or_else(|| usage(format!("{name} is not set here: export {name}=…")))?;
+        let value = env.get(name).ok_or_else(|| usage(format!("environment variable {name} is not set; run `export {name}=…` first")))?;
         set(name, value.into());
     }
     Ok(all)
@@ -155,7 +155,7 @@ fn private(path: &Path) -> Result<Secret, Failure> {
     let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let path = path.display();
-        let message = format!("{path} can be read by others (mode {mode:04o}): chmod 600 {path}");
+        let message = format!("{path} is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
         return Err(Failure::new(Reason::Usage, message));
     }
     Secret::read(file, MOST).map_err(failed)
@@ -166,14 +166,14 @@ fn files(paths: &[PathBuf]) -> Result<Vec<(Gift, Content)>, Failure> {
     let usage = |message: String| Failure::new(Reason::Usage, message);
     let mut found = Vec::new();
     for path in paths {
-        found.push(path.canonicalize().map_err(|err| Failure::state("find", path, &err))?);
+        found.push(path.canonicalize().map_err(|err| Failure::state("resolve", path, &err))?);
     }
     let first = found.iter().find(|path| path.ends_with(FOREST_YAML));
     let Some(base) = first.and_then(|path| path.parent()) else {
         return match found.is_empty() {
             true => Ok(Vec::new()),
             false => Err(usage(
-                "one --file has to be the forest.yaml: NimsForest finds all others by it".to_owned(),
+                "one --file must be forest.yaml, because NimsForest locates all other files relative to it".to_owned(),
             )),
         };
     };
@@ -181,7 +181,8 @@ fn files(paths: &[PathBuf]) -> Result<Vec<(Gift, Content)>, Failure> {
         let inside = path.strip_prefix(base).ok().and_then(Path::to_str).ok_or_else(|| {
             let (path, base) = (path.display(), base.display());
             usage(format!(
-                "{path} is not below {base}, where the forest.yaml is: NimsForest looks for it from there"
+                "{path} is outside {base}, the directory of forest.yaml; NimsForest locates its files \
+                 relative to that directory"
             ))
         })?;
         let mut bytes = Vec::new();
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(paths, ["scripts/a.lua", "forest.yaml"]);
         assert!(found.iter().all(|(gift, _)| gift.shelved.is_sound()));
         assert!(files(&[script]).unwrap_err().message.contains("forest.yaml"));
-        assert!(files(&[yaml, at("other")]).unwrap_err().message.contains("is not below"));
+        assert!(files(&[yaml, at("other")]).unwrap_err().message.contains("is outside"));
         assert!(files(&[]).unwrap().is_empty());
     }
 }

@@ -120,7 +120,7 @@ impl Held {
 
     fn missing_in(&self, name: &str, after: Option<&Self>) -> Option<String> {
         let Some(after) = after else {
-            return Some(format!("{name} is gone, with {} messages", self.state.messages));
+            return Some(format!("stream {name} is missing (it had {} messages)", self.state.messages));
         };
         let gone: Vec<&str> = self.consumers.difference(&after.consumers).map(String::as_str).collect();
         let (before, now) = (self.state, after.state);
@@ -132,9 +132,9 @@ impl Held {
             parts.push(format!("{} messages instead of {}", now.messages, before.messages));
         }
         if !gone.is_empty() {
-            parts.push(format!("no consumer {}", gone.join(", ")));
+            parts.push(format!("lost these consumers: {}", gone.join(", ")));
         }
-        (!parts.is_empty()).then(|| format!("{name} has {}", parts.join(" and ")))
+        (!parts.is_empty()).then(|| format!("stream {name} has {}", parts.join(" and ")))
     }
 }
 
@@ -179,13 +179,13 @@ mod tests {
         let plain = json!({"retention": "limits", "max_age": 0, "max_msgs": -1});
         let before = inventory(400, &plain);
         assert_eq!(before.missing_in(&inventory(400, &plain)), [""; 0]);
-        assert_eq!(before.missing_in(&inventory(68, &plain)), ["orders has 68 messages instead of 400"]);
-        assert_eq!(before.missing_in(&Inventory::default()), ["orders is gone, with 400 messages"]);
+        assert_eq!(before.missing_in(&inventory(68, &plain)), ["stream orders has 68 messages instead of 400"]);
+        assert_eq!(before.missing_in(&Inventory::default()), ["stream orders is missing (it had 400 messages)"]);
         let queue = json!({"retention": "workqueue"});
         assert_eq!(inventory(400, &queue).missing_in(&inventory(68, &queue)), [""; 0]);
         let mut after = inventory(400, &plain);
         after.0.get_mut("orders").unwrap().consumers.clear();
-        assert_eq!(before.missing_in(&after), ["orders has no consumer mail"]);
+        assert_eq!(before.missing_in(&after), ["stream orders has lost these consumers: mail"]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl Keyring {
         let config = env.xdg("XDG_CONFIG_HOME", ".config").ok_or_else(|| {
             Failure::new(
                 Reason::LocalState,
-                "there is no place for keys: neither HOME nor XDG_CONFIG_HOME is set",
+                "cannot locate the directory for user keys: neither HOME nor XDG_CONFIG_HOME is set",
             )
         })?;
         Ok(Self {
@@ -63,8 +63,8 @@ impl Keyring {
     /// operator.
     fn description(&self, name: Option<&UserName>) -> String {
         match name {
-            Some(name) => format!("morpheus: {name} at forest {}", self.forest),
-            None => format!("morpheus: forest {} of this machine", self.forest),
+            Some(name) => format!("morpheus: user {name} of forest {}", self.forest),
+            None => format!("morpheus: local forest {}", self.forest),
         }
     }
 
@@ -81,7 +81,7 @@ impl Keyring {
         };
         let key = KeyPair::from_seed(text.trim()).map_err(|_| {
             let message =
-                format!("{} holds no seed of an nkey: delete it, and run this again", path.display());
+                format!("{} does not contain a valid nkey seed; delete it and run this command again", path.display());
             Failure::new(Reason::LocalState, message)
         })?;
         public(&key).map(Some)
@@ -181,7 +181,7 @@ fn remove(path: &Path) -> Result<(), Failure> {
 }
 
 fn public(key: &KeyPair) -> Result<PublicKey, Failure> {
-    key.public_key().parse().map_err(|err| Failure::new(Reason::LocalState, format!("the key is {err}")))
+    key.public_key().parse().map_err(|err| Failure::new(Reason::LocalState, format!("invalid user key: {err}")))
 }
 
 fn is_described(context: &Path, description: &str) -> bool {

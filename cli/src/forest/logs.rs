@@ -29,7 +29,7 @@ impl Line {
     }
 }
 
-/// Keeps the newest `most` lines of each node, in their original order. `None` keeps all lines.
+/// Keeps the newest `limit` lines of each node, in their original order. `None` keeps all lines.
 pub(crate) fn newest(mut lines: Vec<Line>, most: Option<usize>) -> Vec<Line> {
     let Some(most) = most else { return lines };
     let mut kept = BTreeMap::<NodeId, usize>::new();
@@ -63,7 +63,8 @@ pub fn since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     }
     let wrong = || {
         format!(
-            "--since {}: neither a time like 2026-11-22T20:16:55Z nor a span like 10m",
+            "invalid --since value `{}`: expected a timestamp such as 2026-11-22T20:16:55Z or a duration \
+             such as 10m",
             text.escape_default()
         )
     };

@@ -18,7 +18,7 @@ const ALL: u64 = 255 * 256;
 
 /// The error for text that is not a valid network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a network like 127.33.7")]
+#[error("`{0}` is not a loopback network prefix such as 127.33.7")]
 pub struct NetworkError(String);
 
 impl Network {

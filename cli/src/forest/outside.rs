@@ -80,23 +80,23 @@ pub(crate) async fn tell_clients_anew<P: Provider>(provider: &P, id: &ForestId, 
         Forest::locate(provider, &registry, plan).await.tell_clients(&ring).await
     };
     if let Err(untold) = tell.await {
-        ui.tell(&format!("note: {}", untold.message));
+        ui.tell(&format!("note: failed to update the nats contexts: {}", untold.message));
     }
 }
 
 /// Builds the error for a forest in which no node accepts external clients.
 fn closed(forest: &str, reports: &[Result<HealthReport, String>]) -> Failure {
-    let next = format!("once one does: morpheus connect {forest} --context");
+    let next = format!("when a node is ready, run `morpheus connect {forest} --context`");
     match reports.iter().find_map(|report| report.as_ref().ok()) {
         Some(report) => {
             let message =
-                format!("no node of {forest} takes clients from outside yet: {}; {next}", complaint(report));
+                format!("no node of forest {forest} accepts external clients yet: {}; {next}", complaint(report));
             Failure::new(Reason::NotHealthy, message)
         }
         None => {
             let why = reports.iter().find_map(|report| report.as_ref().err());
-            let why = why.map_or("it has none", String::as_str);
-            Failure::new(Reason::AgentUnreachable, format!("no agent of {forest} answers: {why}; {next}"))
+            let why = why.map_or("the forest has no nodes", String::as_str);
+            Failure::new(Reason::AgentUnreachable, format!("no agent of forest {forest} is reachable: {why}; {next}"))
         }
     }
 }

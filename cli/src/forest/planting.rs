@@ -110,7 +110,7 @@ impl Outcome {
     /// Returns the error, if any, with the next steps. `resume` is the command that continues the work.
     pub(crate) fn problem(&self, resume: &str) -> Option<Failure> {
         let forest = &self.forest;
-        let next = format!("go on with `{resume}`, or `morpheus teardown {forest}`");
+        let next = format!("resume with `{resume}`, or destroy the forest with `morpheus teardown {forest}`");
         if let Some(failure) = &self.failure {
             if failure.reason == Reason::TornDown {
                 return Some(failure.clone());
@@ -125,10 +125,10 @@ impl Outcome {
         // Logs cannot be fetched from a node that never responded.
         let speaks = |end: &End| !matches!(end, End::Ready | End::Late(None, _));
         let look = self.ends.iter().find(|(_, end)| speaks(end));
-        let look = look.map(|(node, _)| format!("look into it with `morpheus logs {forest} {node}`; "));
+        let look = look.map(|(node, _)| format!("check `morpheus logs {forest} {node}`; "));
         let (count, look) = (counted(self.ends.len(), "node"), look.unwrap_or_default());
         let message =
-            format!("{} of {count} not healthy in time:{}\nnext: {look}{next}", ill.len(), ill.concat());
+            format!("{} of {count} did not become healthy in time:{}\nnext: {look}{next}", ill.len(), ill.concat());
         Some(Failure::new(Reason::NotHealthy, message))
     }
 }

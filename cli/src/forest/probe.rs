@@ -199,7 +199,7 @@ impl Http {
         let client = client().tls_certs_only([]).build();
         client
             .map(|plain| Self { plain, encrypted: Arc::default() })
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("no HTTP client: {}", chain(&err))))
+            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))
     }
 
     /// Chooses the HTTP client and the URL for a request to a port of a node.
@@ -216,7 +216,7 @@ impl Http {
         if let Some((_, client)) = encrypted.iter().find(|(of, _)| *of == known) {
             return Ok(Way { client: client.clone(), url, shown });
         }
-        let failed = |err: reqwest::Error| format!("{shown} cannot be asked: {}", innermost(&err));
+        let failed = |err: reqwest::Error| format!("failed to create a TLS client for {shown}: {}", innermost(&err));
         let roots = Certificate::from_pem_bundle(authority.as_bytes()).map_err(failed)?;
         let client =
             client().tls_certs_only(roots).resolve(target.node.as_str(), at).build().map_err(failed)?;
@@ -256,9 +256,9 @@ impl Http {
         // A 503 response also contains a report.
         let body: Value = way.get().await?;
         let report =
-            HealthReport::deserialize(&body).map_err(|err| format!("{url} is no health report: {err}"))?;
+            HealthReport::deserialize(&body).map_err(|err| format!("{url} returned an invalid health report: {err}"))?;
         if report.node_id != target.node.as_str() {
-            return Err(format!("{url} is answered by another node, {}", report.node_id.escape_default()));
+            return Err(format!("{url} belongs to a different node, {}", report.node_id.escape_default()));
         }
         Ok(Health { report, body })
     }
@@ -284,8 +284,8 @@ impl Http {
         let Way { client, url, shown } = self.way(target, target.health_port, "events?follow")?;
         let asked = client.get(&url).timeout(LISTENING).send();
         let answer = tokio::time::timeout(DEADLINE, asked).await;
-        let answer = answer.map_err(|_| format!("{shown} does not answer in {} s", DEADLINE.as_secs()))?;
-        let answer = answer.map_err(|err| format!("{shown} does not answer: {}", innermost(&err)))?;
+        let answer = answer.map_err(|_| format!("request to {shown} timed out after {} s", DEADLINE.as_secs()))?;
+        let answer = answer.map_err(|err| format!("request to {shown} failed: {}", innermost(&err)))?;
         Ok(Changes { answer, rest: Vec::new() })
     }
 
@@ -335,14 +335,14 @@ impl Way {
             answer = self.ask().await;
         }
         let body = answer.map_err(|err| match err.is_timeout() {
-            true => format!("{url} does not answer in {} s", DEADLINE.as_secs()),
+            true => format!("request to {url} timed out after {} s", DEADLINE.as_secs()),
             // The outer errors only repeat the URL.
-            false => format!("{url} does not answer: {}", innermost(&err)),
+            false => format!("request to {url} failed: {}", innermost(&err)),
         })?;
         if body.len() > MAX_BODY {
-            return Err(format!("{url} answers without end"));
+            return Err(format!("the response from {url} exceeds the size limit"));
         }
-        serde_json::from_slice(&body).map_err(|err| format!("{url} does not answer in JSON: {err}"))
+        serde_json::from_slice(&body).map_err(|err| format!("{url} returned invalid JSON: {err}"))
     }
 
     /// Returns the response body. Reading stops as soon as it exceeds the size limit.

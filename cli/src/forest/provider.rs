@@ -78,7 +78,7 @@ pub fn change<P>(
         done = Some((plan, nodes));
         Ok(next)
     })?;
-    done.ok_or_else(|| Failure::new(Reason::RegistryWrite, "the registry was not asked"))
+    done.ok_or_else(|| Failure::new(Reason::RegistryWrite, "internal error: the registry update finished without applying the change"))
 }
 
 /// The selection of log lines to show.
@@ -129,8 +129,8 @@ pub(crate) trait Provider: Ledger {
     /// Describes what remains of the forest if the command is interrupted.
     fn rest(forest: &ForestId) -> String;
 
-    /// Returns the command that resumes a plant: either the original command line (`typed`), or one built from the
-    /// minimal arguments (`words`).
+    /// Returns the command that resumes a plant: either the original command line (`command_line`), or one built from the
+    /// minimal arguments (`args`).
     fn resume(typed: String, words: &str) -> String;
 
     /// Locks the forest for this command, if the provider needs a lock. `is_new` means that the forest is not recorded
@@ -168,7 +168,7 @@ pub(crate) trait Provider: Ledger {
     where
         Self: Sized;
 
-    /// Checks that `more` nodes can be created, without changing the forest. `plan` is set if the forest is already
+    /// Checks that `additional_nodes` nodes can be created, without changing the forest. `record` is set if the forest is already
     /// recorded.
     ///
     /// If the nodes need a nats-server and none is found, `downloader` may put one into the user's cache.
@@ -293,7 +293,7 @@ pub(crate) trait Provider: Ledger {
     where
         Self: Sized,
     {
-        let message = format!("the nodes of {} have no accounts that morpheus makes", forest.plan.id);
+        let message = format!("morpheus does not manage the share accounts of forest {}, so it cannot rotate them", forest.plan.id);
         Err(Failure::new(Reason::NotSupported, message))
     }
 }
@@ -340,7 +340,9 @@ fn know(store: &Store, registry: &Registry, forest: &ForestId, targets: &mut [Ta
     if !targets.iter().any(serves) {
         return;
     }
-    let secrets = store.secrets(forest).inspect_err(|err| tracing::debug!("asked in clear: {}", err.message));
+    let secrets = store.secrets(forest).inspect_err(|err| {
+        tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
+    });
     let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trust()?.certificates()));
     let Some(authority) = trust.map(Arc::<str>::from) else { return };
     for target in targets.iter_mut().filter(|target| serves(target)) {
@@ -408,14 +410,14 @@ impl<'a, P: Provider> Forest<'a, P> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
             let message = format!(
-                "{node} is not there, or does not run: morpheus grow {} --repair brings it back",
+                "{node} is missing or not running; run `morpheus repair {}` to restore it",
                 self.plan.id
             );
             Failure::new(Reason::AgentUnreachable, message)
         })
     }
 
-    /// Runs an agent command on `node` and returns its JSON result. Progress is shown under the node `of`.
+    /// Runs an agent command on `node` and returns its JSON result. Progress is shown under the node `progress_node`.
     ///
     /// # Errors
     /// Returns a [`Failure`] with the agent's own reason and message, or if the command cannot be run.

@@ -188,7 +188,7 @@ impl Patience<'_> {
         let still = minutes(still);
         match answer {
             Ok(report) => End::Late(Some(report.status), format!("{what} (for {still})")),
-            Err(why) => End::Late(None, format!("no answer for {still}: {why}{}", (self.hint)(target.ip))),
+            Err(why) => End::Late(None, format!("unreachable for {still}: {why}{}", (self.hint)(target.ip))),
         }
     }
 }
@@ -203,7 +203,7 @@ fn pause<'a>(targets: impl IntoIterator<Item = &'a Target>) -> Duration {
 fn at(target: &Target, answer: &Result<HealthReport, String>, due: &Due) -> String {
     match answer {
         Err(_) if target.ip.is_loopback() => "starting the agent".to_owned(),
-        Err(_) => "no answer from its agent yet: the machine boots, or fetches the agent".to_owned(),
+        Err(_) => "waiting for the agent: the machine is booting or downloading it".to_owned(),
         Ok(report) => due.stage(report),
     }
 }
@@ -221,14 +221,14 @@ fn line(answer: &Result<HealthReport, String>, what: &str, still: Duration) -> S
 /// Returns the exit status and the last log line of an agent that has exited.
 fn ended((agent, log): &mut (Child, PathBuf)) -> Option<String> {
     let status = agent.try_wait().ok()??;
-    Some(format!("its agent ended with {status}: {}", last_words(log)))
+    Some(format!("the agent exited ({status}): {}", last_words(log)))
 }
 
 fn last_words(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(TAIL)..]).into_owned();
     let last = text.lines().rev().map(str::trim).find(|line| !line.is_empty());
-    last.map_or_else(|| format!("it wrote nothing to {}", log.display()), str::to_owned)
+    last.map_or_else(|| format!("its log {} is empty", log.display()), str::to_owned)
 }
 
 /// Returns the reason that a node's server is unavailable, or `None` if it responds.
@@ -245,7 +245,7 @@ fn why_away(answer: &Result<HealthReport, String>) -> Option<String> {
 /// Formats a duration coarsely, because a line that changes every second is hard to read.
 fn minutes(time: Duration) -> String {
     match time.as_secs() / 30 {
-        0 => "some seconds".to_owned(),
+        0 => "a few seconds".to_owned(),
         1 => "half a minute".to_owned(),
         2 | 3 => "a minute".to_owned(),
         halves => format!("{} minutes", halves / 2),
@@ -262,8 +262,8 @@ mod tests {
         assert_eq!(
             told,
             [
-                "some seconds",
-                "some seconds",
+                "a few seconds",
+                "a few seconds",
                 "half a minute",
                 "a minute",
                 "a minute",
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn unreachable_node_shows_the_wait_only_after_the_boot_allowance() {
-        let silent: Result<HealthReport, String> = Err("nobody".to_owned());
+        let silent: Result<HealthReport, String> = Err("connection refused".to_owned());
         let target = Target::at("a-1".parse().unwrap(), "::9".parse().unwrap());
         let what = at(&target, &silent, &Due::default());
         assert_eq!(line(&silent, &what, Duration::from_secs(10)), what);

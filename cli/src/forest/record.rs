@@ -2,8 +2,8 @@
 //! changes to it are pure functions in `change`.
 //!
 //! ```text
-//!   (none) ──plant──► planting ──settle──► active ──grow──► active, some pending ──settle──► active
-//!                         └──────────────────┴── bury ──► removing ──clear, remove──► (none)
+//!   (none) ──plant──► provisioning ──mark_ready──► active ──grow──► active, some pending ──mark_ready──► active
+//!                          └─────────────────────────┴──mark_removing──► removing ──clear_entries, remove──► (none)
 //! ```
 //!
 //! Members are recorded before their machines are created, and stay pending until they have been seen healthy once. A
@@ -69,7 +69,7 @@ pub struct Plan<P> {
     pub provider: String,
     pub status: Status,
     /// A unique ID of this forest instance, because another registry may have a forest with the same name.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default, rename = "provisioning", skip_serializing_if = "String::is_empty")]
     pub planting: String,
     /// The number of the next node. It never decreases.
     pub next_node: u64,
@@ -88,10 +88,10 @@ pub struct Plan<P> {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older: Vec<Shelved>,
     /// The access policy for the engines' monitoring port.
-    #[serde(default, skip_serializing_if = "is_open")]
+    #[serde(default, skip_serializing_if = "is_default_monitoring")]
     pub monitoring: Monitoring,
     /// The launch options of the engines.
-    #[serde(default, skip_serializing_if = "Gifts::is_none")]
+    #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
     pub gifts: Gifts,
     /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -138,7 +138,7 @@ impl Pending {
         }
     }
 
-    /// Returns whether the node's creation has been abandoned, as far as `worker` can determine.
+    /// Returns whether the node's creation has been abandoned, as far as `writer` can determine.
     fn is_left(&self, worker: &Worker) -> bool {
         let Self::By { since, by, .. } = self else { return true };
         let since: Option<Timestamp> = since.parse().ok();
@@ -183,7 +183,7 @@ impl<P: Programs> Plan<P> {
         match Self::find(registry, forest) {
             Some(plan) if plan.status != Status::Removing => Ok(plan),
             Some(plan) => Err(taken(forest, Some(&plan))),
-            None => Err(Failure::new(Reason::ForestUnknown, format!("forest {forest} is gone"))),
+            None => Err(Failure::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
         }
     }
 
@@ -238,7 +238,7 @@ impl<P: Programs> Plan<P> {
         self.pending.iter().any(|pending| pending.id() == node && !pending.is_left(worker))
     }
 
-    /// Returns the pending entry that assigns this node to `worker`.
+    /// Returns the pending entry that assigns this node to `writer`.
     fn takes(&self, id: NodeId, worker: &Worker) -> Pending {
         match self.network {
             Some(_) => Pending::Here(id),
@@ -246,7 +246,7 @@ impl<P: Programs> Plan<P> {
         }
     }
 
-    /// Adds `count` pending members that are assigned to `worker`, and returns their IDs.
+    /// Adds `count` pending members that are assigned to `writer`, and returns their IDs.
     fn add(&mut self, count: usize, worker: &Worker) -> Result<Vec<NodeId>, Failure> {
         let mut added = Vec::new();
         for _ in 0..count {
@@ -254,11 +254,11 @@ impl<P: Programs> Plan<P> {
             let id =
                 id.filter(|id| self.network.is_none() || self.address(id).is_some()).ok_or_else(|| {
                     let room = self.network.map_or_else(
-                        || "its name leaves room for".to_owned(),
-                        |network| format!("its network {network} has addresses"),
+                        || "node names (they would be too long)".to_owned(),
+                        |network| format!("addresses in its network {network}"),
                     );
                     let message =
-                        format!("forest {} has had as many nodes as {room}: plant another", self.id);
+                        format!("forest {} has run out of {room}; plant a new forest", self.id);
                     Failure::new(Reason::NotSupported, message)
                 })?;
             self.next_node += 1;
@@ -276,7 +276,7 @@ impl<P: Programs> Plan<P> {
             own.insert("members".to_owned(), self.members.iter().map(member).collect());
         }
         // These keys are omitted when empty, so their old values must be removed.
-        for key in ["upgrading", "older"].into_iter().filter(|key| !own.contains_key(*key)) {
+        for key in ["upgrading", "previous"].into_iter().filter(|key| !own.contains_key(*key)) {
             record.shift_remove(key);
         }
         record.extend(own);
@@ -308,13 +308,14 @@ pub fn size(count: u8) -> &'static str {
 fn taken<P>(forest: &ForestId, found: Option<&Plan<P>>) -> Failure {
     let how = match found {
         Some(plan) if plan.status == Status::Planting => format!(
-            "is being planted with {} nodes: run that again to finish it, or tear it down",
+            "has an unfinished plant with {} nodes; run the same plant command again to finish it, or tear \
+             the forest down",
             plan.members.len()
         ),
         Some(plan) if plan.status == Status::Removing => {
-            format!("is half torn down: finish that with `morpheus teardown {forest}`")
+            format!("is partly torn down; run `morpheus teardown {forest}` to finish")
         }
-        _ => format!("is there already: see `morpheus status {forest}`; for another one say another --name"),
+        _ => format!("already exists; see `morpheus status {forest}`, or choose another --name"),
     };
     Failure::new(Reason::NameTaken, format!("forest {forest} {how}"))
 }

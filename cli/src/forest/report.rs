@@ -116,7 +116,8 @@ pub struct NodeLoad {
 /// Returns the suggested commands for an unreachable node.
 pub fn revival(forest: &str, node: &str) -> String {
     format!(
-        "morpheus grow {forest} --repair, or, where it is gone for good, morpheus shrink {forest} {node} --force"
+        "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink {forest} \
+         {node} --force`"
     )
 }
 
@@ -178,7 +179,7 @@ impl ActionReport {
     }
 }
 
-/// Converts per-node results to report entries. A success gets the status `well`, and an error gets "failed".
+/// Converts per-node results to report entries. A success gets the status `success_status`, and an error gets "failed".
 pub fn actions(fates: &[Fate], well: &str) -> Vec<NodeAction> {
     let action = |(node, ip, end): &Fate| NodeAction {
         node_id: node.to_string(),
@@ -222,7 +223,7 @@ pub fn grow(forest: &str, looks: &[Look], threshold: f64) -> GrowReport {
     let loads: Vec<_> = looks.iter().map(Look::load).collect();
     let average = |values: Vec<f64>| match values.len() {
         0 => 0.0,
-        #[expect(clippy::cast_precision_loss, reason = "a number of nodes")]
+        #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
         count => tenths(values.iter().sum::<f64>() / count as f64),
     };
     let cpu = average(loads.iter().filter_map(|load| load.cpu_percent).collect());
@@ -266,14 +267,14 @@ impl GrowReport {
         let load = if self.cpu_high { "above" } else { "not above" };
         let mut reasons = vec![match self.nodes.iter().any(|node| node.cpu_percent.is_some()) {
             true => {
-                format!("the average load, {} % CPU, is {load} {} %", self.avg_cpu_percent, self.threshold)
+                format!("the average CPU load of {} % is {load} the threshold of {} %", self.avg_cpu_percent, self.threshold)
             }
-            false => "no engine answers, so nothing is known of the load".to_owned(),
+            false => "the load is unknown because no NATS server is reachable".to_owned(),
         }];
         let silent: Vec<&str> =
             self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
         if !silent.is_empty() {
-            reasons.push(format!("no answer from {}", silent.join(", ")));
+            reasons.push(format!("unreachable nodes: {}", silent.join(", ")));
         }
         reasons.extend(self.ill.iter().cloned());
         self.reasons = reasons;
@@ -286,8 +287,8 @@ fn ill(look: &Look) -> Option<String> {
     let report = &look.health.as_ref().ok()?.report;
     let word = match report.status {
         Status::Pass => return None,
-        Status::Warn => "warns",
-        Status::Fail => "fails",
+        Status::Warn => "has a warning",
+        Status::Fail => "is unhealthy",
     };
     Some(format!("{} {word}: {}", look.target.node, cause(report)))
 }
@@ -347,7 +348,7 @@ pub fn cooling(grown_at: Option<Timestamp>, cooldown: u32, now: Timestamp) -> Op
     let until = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
     // Cap the wait, so that a clock that was set back does not extend it.
     let left = until.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
-    #[expect(clippy::cast_possible_truncation, reason = "at most what u32 holds")]
+    #[expect(clippy::cast_possible_truncation, reason = "the value is capped at a u32")]
     (left > 0.0).then_some(left as i64)
 }
 
@@ -366,7 +367,7 @@ mod tests {
     fn look(n: u8, cpu: Option<f64>) -> Look {
         Look {
             target: Target::at(format!("n{n}").parse().unwrap(), [127, 1, 1, n].into()),
-            health: Err("nobody".to_owned()),
+            health: Err("connection refused".to_owned()),
             varz: cpu
                 .map(|cpu| Varz {
                     in_msgs: 0,
@@ -377,7 +378,7 @@ mod tests {
                     mem: 1_572_864.0,
                     connections: 3,
                 })
-                .ok_or_else(|| "silent".to_owned()),
+                .ok_or_else(|| "unreachable".to_owned()),
         }
     }
 
@@ -387,7 +388,7 @@ mod tests {
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
         assert!(wants_another(&report, 4) && !wants_another(&report, 3));
-        assert_eq!(report.nodes[2].error.as_deref(), Some("nobody"));
+        assert_eq!(report.nodes[2].error.as_deref(), Some("connection refused"));
         let silent = grow("grove", &[look(1, None)], 0.0);
         assert_eq!((silent.avg_cpu_percent, silent.cpu_high), (0.0, false));
     }
@@ -403,7 +404,7 @@ mod tests {
             .collect();
         let body = json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
-            "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
             "node_id": "n1", "address": null, "uptime_seconds": 1, "step": "ready",
             "engine": {"kind": "nats-server", "version": null, "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
             "load": {"cpu_percent": 91.0, "mem_mb": 20.5, "connections": 4},

@@ -49,7 +49,7 @@ enum Next {
     Done,
 }
 
-/// Decides the next action. `begun` means that this command has started or resumed a rotation.
+/// Decides the next action. `has_started` means that this command has started or resumed a rotation.
 fn next(record: &Record, told: &[Told], begun: bool) -> Next {
     let progress = record.progress();
     if !record.is_rotating {
@@ -68,7 +68,7 @@ fn lag(told: &Told, progress: Progress) -> Option<String> {
     match &told.health {
         Err(why) => Some(why.clone()),
         Ok(report) if report.rotation == Some(progress) && is_whole(report) => None,
-        Ok(report) if report.status == Status::Pass => Some(format!("has not come to stage {stage} yet")),
+        Ok(report) if report.status == Status::Pass => Some(format!("has not reached rotation stage {stage} yet")),
         Ok(report) => Some(complaint(report)),
     }
 }
@@ -86,8 +86,8 @@ fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure>
     let away = all.iter().find_map(|told| Some((&told.node, told.health.as_ref().err()?)));
     if let Some((node, why)) = away {
         let message = format!(
-            "{node} does not answer ({why}): bring it back (morpheus grow {forest} --repair), or let it go for good, before \
-             the rotation"
+            "cannot start the rotation because {node} is unreachable ({why}); restore it with `morpheus \
+             repair {forest}`, or remove it with `morpheus shrink`"
         );
         return Some(refuse(Reason::AgentUnreachable, message));
     }
@@ -95,7 +95,7 @@ fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure>
     let of_one = |(told, report): (&Told, &HealthReport)| {
         let node = &told.node;
         if report.engine.kind != "nats-server" {
-            let what = "whose routes have no password, and which has no system account for its own agent";
+            let what = "which has no route password or system account to rotate";
             return Some((Reason::NotSupported, format!("{node} runs {}, {what}", report.engine.kind)));
         }
         let routes = &report.checks[CheckName::PeersReachable];
@@ -104,14 +104,14 @@ fn unfit(forest: &ForestId, all: &[Told], progress: Progress) -> Option<Failure>
             || missing(report, all.len() - 1) > 0
         {
             let why = match report.status {
-                Status::Pass => "it does not know all other nodes yet".to_owned(),
+                Status::Pass => "it has not discovered all of its peers yet".to_owned(),
                 _ => complaint(report),
             };
-            return Some((Reason::NotHealthy, format!("{node} is not well: {why}")));
+            return Some((Reason::NotHealthy, format!("{node} is unhealthy: {why}")));
         }
-        let what = "has not taken over the forest's secrets as they stand";
+        let what = "has not loaded the forest's current secrets";
         (report.rotation != Some(progress))
-            .then(|| (Reason::NotHealthy, format!("{node} {what}: morpheus logs {forest} {node}")))
+            .then(|| (Reason::NotHealthy, format!("{node} {what}; check `morpheus logs {forest} {node}`")))
     };
     reports.filter_map(of_one).map(|(reason, why)| refuse(reason, why)).next()
 }
@@ -129,7 +129,7 @@ pub struct Rotator<'a> {
 }
 
 impl Rotator<'_> {
-    /// Runs a rotation for at most `limit`, and returns the probed nodes and the outcome.
+    /// Runs a rotation for at most `timeout`, and returns the probed nodes and the outcome.
     ///
     /// # Errors
     /// Returns a [`Failure`] if the rotation cannot be started or recorded. A rotation that started but timed out is
@@ -193,7 +193,7 @@ impl Rotator<'_> {
     fn record(&self, secrets: &Secrets) -> Result<Record, Failure> {
         secrets.record().cloned().ok_or_else(|| {
             let message =
-                format!("forest {} is not founded yet: its first node has to be healthy once", self.forest);
+                format!("forest {} is not bootstrapped yet; wait until its first node is healthy", self.forest);
             Failure::new(Reason::SecretsMissing, message)
         })
     }
@@ -230,13 +230,13 @@ impl Rotator<'_> {
             let authority = self.authority.then(|| Authority::generate(self.forest, now)).transpose();
             let authority = authority.map_err(|err| Failure::new(Reason::SecretsMissing, err.to_string()))?;
             let begun = secrets.begin_rotation(authority.as_ref(), now);
-            let busy = record.leaving.map(|leaving| format!("{} leaves", leaving.node));
-            let busy = busy.or(record.joining.first().map(|turn| format!("{} joins", turn.node)));
+            let busy = record.leaving.map(|leaving| format!("{} is leaving the forest", leaving.node));
+            let busy = busy.or(record.joining.first().map(|turn| format!("{} is joining the forest", turn.node)));
             begun.map(Some).ok_or_else(|| {
-                let what = busy.unwrap_or_else(|| "something else is under way".to_owned());
+                let what = busy.unwrap_or_else(|| "another operation is in progress".to_owned());
                 Failure::new(
                     Reason::Busy,
-                    format!("{what}, and a rotation waits for that; nothing was changed"),
+                    format!("cannot start a rotation while {what}; try again later; nothing was changed"),
                 )
             })
         })?;
@@ -248,9 +248,9 @@ impl Rotator<'_> {
         let waits: Vec<_> = behind.iter().map(|(node, why)| format!("{node}: {why}")).collect();
         let name = self.forest;
         let message = format!(
-            "rotation {epoch} of {name} waits at stage {} for {}. All nodes go on to know each other meanwhile, those \
-             that come back too. Next: bring the node back, or let it go for good; then run morpheus rotate-secrets \
-             {name} again, which goes on with this rotation",
+            "rotation {epoch} of forest {name} timed out at stage {} waiting for {}; the cluster keeps \
+             working, and returning nodes can still connect\nnext: restore or remove the node, then run \
+             `morpheus rotate-secrets {name}` again to resume this rotation",
             stage.word(),
             waits.join("; ")
         );

@@ -67,7 +67,7 @@ impl Shelved {
     /// # Errors
     /// Returns a [`Failure`] if the recorded name or digest is invalid.
     pub fn lying_in(&self, dir: &str) -> Result<Download, Failure> {
-        let damaged = |why: String| Failure::new(Reason::LocalState, format!("{}: {why}", self.file));
+        let damaged = |why: String| Failure::new(Reason::LocalState, format!("invalid artifact record for {}: {why}", self.file));
         let url =
             Url::parse(&format!("file://{dir}/{}", self.file)).map_err(|err| damaged(err.to_string()))?;
         let sha256 = self.sha256.parse().map_err(|err: NotSha256| damaged(format!("its digest {err}")))?;

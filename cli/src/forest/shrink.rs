@@ -59,7 +59,7 @@ impl<P: Provider> Forest<'_, P> {
         let mut shrunk = Shrunk::default();
         for node in leavers {
             let end = self.let_leave(node, force, progress, &mut shrunk.lost).await;
-            progress.end(node.as_str(), if end.is_ok() { "gone" } else { "still there" });
+            progress.end(node.as_str(), if end.is_ok() { "removed" } else { "not removed" });
             let ip = self.nodes.hosts.as_ref().ok().and_then(|hosts| hosts.get(node)).map(Host::ip);
             let ip = ip.or(self.plan.address(node).map(Into::into)).map(|ip| ip.to_string());
             let failed = end.is_err();
@@ -85,8 +85,8 @@ impl<P: Provider> Forest<'_, P> {
         match registry.tombstone(forest, node) {
             None if !is_in && !force => {
                 let message = format!(
-                    "{node} has never registered itself, so that it cannot leave: give it time (morpheus status \
-                     {forest}), or give it up (--force)"
+                    "{node} cannot leave the forest because it has never registered; wait for it (see \
+                     `morpheus status {forest}`), or remove it with --force"
                 );
                 return Err(Failure::new(Reason::AgentUnreachable, message));
             }
@@ -95,7 +95,7 @@ impl<P: Provider> Forest<'_, P> {
         }
         // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
         provider.update(&mut |registry| Ok(take_out(registry, forest, node, Timestamp::now())))?;
-        progress.at(node.as_str(), "is being taken away");
+        progress.at(node.as_str(), "removing the machine");
         provider.destroy(&self.plan, node).await?;
         provider.update(&mut |registry| {
             Ok(record::shrink::<P::Programs>(registry, forest, node, Timestamp::now()))
@@ -115,8 +115,9 @@ impl<P: Provider> Forest<'_, P> {
             Ok(told) if force || agent::emptied(&told) => return Ok(agent::lost(&told)),
             Ok(_) => {
                 let message = format!(
-                    "{node}: only the registry says that it has left, and every node can write there; its agent does not \
-                     say that it has moved what only it had. Its machine is left alone: --force gives it up with all that"
+                    "{node} is marked as removed in the registry, which any node can write, but its agent \
+                     does not confirm that its streams were evacuated; the machine was kept; pass --force \
+                     to remove it and accept the loss of its data"
                 );
                 return Err(Failure::new(Reason::LeaveStreams, message));
             }
@@ -126,12 +127,13 @@ impl<P: Provider> Forest<'_, P> {
         };
         if !force {
             let message = format!(
-                "{}; it leaves once it is reached; one that is dead is given up by --force, with all that only it has",
+                "{}; retry when the node is reachable, or pass --force to remove a dead node and lose any \
+                 data that has no other replica",
                 unreached.message
             );
             return Err(Failure::new(unreached.reason, message));
         }
-        progress.at(node.as_str(), "it is not reached: another node takes it out");
+        progress.at(node.as_str(), "unreachable; asking another node to peer-remove it");
         self.give_up(node, unreached, progress).await
     }
 
@@ -152,7 +154,7 @@ impl<P: Provider> Forest<'_, P> {
                 ended => return ended.map(|told| agent::lost(&told)),
             }
         }
-        let message = format!("no other node of {} could be asked: {}", self.plan.id, last.message);
+        let message = format!("no other node of forest {} is reachable to run the peer-remove: {}", self.plan.id, last.message);
         Err(Failure::new(last.reason, message))
     }
 }
@@ -171,7 +173,8 @@ fn chosen(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Result<Vec
     }
     if leavers.len() == members.len() {
         let message =
-            format!("forest {forest} would have no node left: take it down with morpheus teardown {forest}");
+            format!("cannot remove every node of forest {forest}; to destroy it, run `morpheus teardown \
+                 {forest}`");
         return Err(Failure::new(Reason::LeaveLastNode, message));
     }
     Ok(leavers)
@@ -181,7 +184,7 @@ fn chosen(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Result<Vec
 pub(crate) fn halfway(forest: &ForestId, nodes: &[String], force: bool) -> Halfway {
     let force = if force { " --force" } else { "" };
     Halfway {
-        rest: "a node that has begun to leave goes on leaving by itself".to_owned(),
+        rest: "a node that has started to leave continues in the background".to_owned(),
         next: format!("morpheus shrink {forest} {}{force}", nodes.join(" ")),
         undo: None,
     }

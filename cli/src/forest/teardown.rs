@@ -27,7 +27,7 @@ pub async fn teardown<P: Programs>(
 ) -> Result<Vec<Fate>, Failure> {
     let gone = || {
         let message =
-            format!("there is no forest {forest} any more: morpheus list shows those that there are");
+            format!("forest {forest} no longer exists; run `morpheus list` to see the existing forests");
         Failure::new(Reason::ForestUnknown, message)
     };
     let plan = Plan::<P>::find(&ledger.read()?, forest).ok_or_else(gone)?;

@@ -58,7 +58,7 @@ impl<P: Provider> Forest<'_, P> {
                 Ok(()) => self.patience(restart.limit).healthy(&self.plan.id, &targets, progress).await,
                 err => err,
             };
-            progress.end(target.node.as_str(), if end.is_ok() { "upgraded" } else { "not well" });
+            progress.end(target.node.as_str(), if end.is_ok() { "upgraded" } else { "unhealthy" });
             let failed = end.is_err();
             fates.push((target.node.clone(), target.ip.to_string(), end));
             if failed {
@@ -125,7 +125,7 @@ impl<P: Provider> Forest<'_, P> {
     }
 }
 
-/// Returns the arguments of `forest-agent` that upgrade a node to `programs`.
+/// Returns the arguments of `forest-agent` that upgrade a node to `binaries`.
 fn upgrade_arguments(programs: &[(&str, Download)], restart: Restart) -> Vec<String> {
     let mut words = vec!["upgrade".to_owned()];
     for (name, download) in programs {
@@ -183,7 +183,7 @@ mod tests {
         let order = |stopped: Option<usize>, away: &[usize]| {
             let turns = Turns {
                 stopped: stopped.map(|at| ids[at].clone()),
-                away: away.iter().map(|at| (ids[*at].clone(), "silent".to_owned())).collect(),
+                away: away.iter().map(|at| (ids[*at].clone(), "unreachable".to_owned())).collect(),
             };
             turns.order(&ids, |id| id).into_iter().map(ToString::to_string).collect::<Vec<_>>()
         };

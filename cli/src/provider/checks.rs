@@ -13,16 +13,16 @@ use crate::failure::Failure;
 use crate::ui::table::table;
 use crate::ui::{Done, counted};
 
-/// What `check` looks into.
+/// The area that `morpheus check` examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
     /// The configuration file
     Config,
-    /// IPv6, and the provider's API with its token
+    /// IPv6 connectivity, the provider's API and the API token
     Network,
-    /// ssh, and the key for new machines
+    /// The ssh client and the SSH key for new machines
     Ssh,
-    /// The share with the registry
+    /// The share that holds the registry
     Storage,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Checks<'a> {
 }
 
 impl<'a> Checks<'a> {
-    /// Creates an empty collector. `named` is the configuration file given on the command line.
+    /// Creates an empty collector. `config_path` is the configuration file given on the command line.
     pub(super) fn new(named: Option<&'a Path>, env: &'a Environment) -> Self {
         Self { items: Vec::new(), named, env }
     }
@@ -75,7 +75,7 @@ impl<'a> Checks<'a> {
             self.warn(
                 "config",
                 "permissions",
-                format!("others can read {path}: if a secret stands there, chmod 600 {path}"),
+                format!("{path} is accessible to other users; if it contains a secret, run: chmod 600 {path}"),
             );
         }
     }
@@ -95,13 +95,13 @@ impl<'a> Checks<'a> {
             let first = format!("{} {}", item.part, item.name);
             Failure::new(
                 Reason::CheckFailed,
-                format!("{} to put right, the first: {first}", counted(count, "thing")),
+                format!("{} failed, starting with: {first}", counted(count, "check")),
             )
         });
         let rows = self.items.iter().map(|item| {
             vec![item.part.to_owned(), item.name.to_owned(), item.status.to_owned(), item.detail.clone()]
         });
-        let text = table(&["part", "what", "status", ""], rows);
+        let text = table(&["part", "check", "status", ""], rows);
         Done::new(json!({"status": status, "checks": self.items}), text).with_problem(problem)
     }
 }

@@ -74,9 +74,9 @@ pub(crate) struct Shared {
 /// Directory of the forests on a Storage Box.
 const HOME: &str = "morpheus";
 
-/// Provisions the share on the Storage Box `named`, or else on one that morpheus manages, and an account on it for this
-/// CLI host. `kept` is the account's password from an interrupted attempt. The password is passed to `keep` for saving
-/// before anything is created.
+/// Provisions the share on the Storage Box `box_name`, or else on one that morpheus manages, and an account on it for
+/// this CLI host. `saved_password` is the account's password from an interrupted attempt. The password is passed to
+/// `save_password` before anything is created.
 pub(crate) async fn share(
     token: &Secret,
     location: &str,
@@ -141,7 +141,7 @@ pub(crate) async fn answers(cx: &Context<'_>) -> Result<(), Failure> {
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
 pub(crate) fn others(forest: &ForestId) -> Failure {
-    let message = format!("forest {forest} was not planted by morpheus: its nodes are others' business");
+    let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
     Failure::new(Reason::NotSupported, message)
 }
 
@@ -177,7 +177,7 @@ pub(crate) async fn on(name: &str, command: &impl OnForest, cx: &Context<'_>) ->
 
 /// A command that creates a forest.
 pub(crate) trait Anywhere {
-    /// Runs the command. `taken` holds the names of forests outside this provider's registry.
+    /// Runs the command. `taken_names` holds the names of forests outside this provider's registry.
     async fn run<P: Provider>(
         &self,
         provider: &P,
@@ -186,7 +186,8 @@ pub(crate) trait Anywhere {
     ) -> Result<Done, Failure>;
 }
 
-/// Runs a command that creates a forest at the provider `place`. `engine` is the default engine for a local forest.
+/// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
+/// forest.
 ///
 /// # Errors
 /// Returns the command's error, or a [`Failure`] if the provider is not configured.

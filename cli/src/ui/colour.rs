@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn only_standalone_status_words_are_coloured() {
         let table =
-            "grove: pass\nnode          status       why\ngrove-node-1  unreachable  the others pass it over";
+            "grove: pass\nnode          status       reason\ngrove-node-1  unreachable  its peers pass all checks";
         let painted = painted(table);
         assert!(painted.starts_with("grove: \u{1b}[32mpass\u{1b}[0m\n"), "{painted:?}");
         assert!(painted.contains("  \u{1b}[31munreachable\u{1b}[0m  "), "{painted:?}");

@@ -31,7 +31,7 @@ pub struct Halfway {
 
 impl fmt::Display for Halfway {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "interrupted: {}\nto go on:  {}", self.rest, self.next)?;
+        write!(f, "interrupted: {}\nto resume: {}", self.rest, self.next)?;
         self.undo.iter().try_for_each(|undo| write!(f, "\nto undo:   {undo}"))
     }
 }
@@ -84,8 +84,8 @@ impl Interruption {
         }
     }
 
-    /// Returns this process's command line for the operator to run again. Each option in `more` is appended with its
-    /// value, unless it is already present.
+    /// Returns this process's command line for the operator to run again. Each option in `extra_options` is appended
+    /// with its value, unless it is already present.
     pub fn again(&self, more: &[(&str, &str)]) -> String {
         let mut words: Vec<String> = self.words.iter().skip(1).map(|word| typed(word)).collect();
         let has = |option: &str| self.words.iter().any(|word| word.split('=').next() == Some(option));
@@ -151,10 +151,10 @@ mod tests {
     fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
         let interruption = Interruption::default();
         assert_eq!(interruption.said().as_deref(), Some(""));
-        let (rest, next) = ("grove goes on".to_owned(), "morpheus a".to_owned());
+        let (rest, next) = ("grove keeps running".to_owned(), "morpheus a".to_owned());
         interruption.clone().leaves(Halfway { rest, next, undo: Some("morpheus b".to_owned()) });
         let said = interruption.said().unwrap();
-        assert_eq!(said, "interrupted: grove goes on\nto go on:  morpheus a\nto undo:   morpheus b");
+        assert_eq!(said, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
         interruption.is_heard();
         assert_eq!(interruption.said(), None);
     }

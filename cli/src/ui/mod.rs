@@ -65,7 +65,7 @@ pub struct Ui {
     /// Whether full-screen drawing is allowed.
     draws: bool,
     colours: Colours,
-    screen: Screen,
+    spinners: Screen,
     interruption: Interruption,
     /// The terminal settings at startup.
     keyboard: Option<Termios>,
@@ -79,7 +79,7 @@ struct Colours {
 }
 
 impl Ui {
-    /// Configures the interface from the global options, the environment and the terminal. `words` is the full command
+    /// Configures the interface from the global options, the environment and the terminal. `args` is the full command
     /// line.
     pub fn new(global: &Global, env: &Environment, words: impl IntoIterator<Item = OsString>) -> Self {
         let words = words.into_iter().map(|word| word.to_string_lossy().into_owned());
@@ -99,7 +99,7 @@ impl Ui {
                 stdout: colour::is_wanted(&io::stdout(), env),
                 stderr: colour::is_wanted(&io::stderr(), env),
             },
-            screen: Screen::default(),
+            spinners: Screen::default(),
             interruption: Interruption::new(words.collect()),
             keyboard: tcgetattr(io::stdin()).ok(),
         }
@@ -140,14 +140,14 @@ impl Ui {
     /// Returns a progress reporter. It shows spinners on a terminal, lines elsewhere, and nothing with `--quiet` or
     /// machine-readable output.
     pub fn progress(&self) -> Progress {
-        let screen = (self.terminal && !self.verbose).then(|| self.screen.clone());
+        let screen = (self.terminal && !self.verbose).then(|| self.spinners.clone());
         Progress::new(screen, self.json() || self.quiet, self.interruption.clone())
     }
 
     /// Returns the resume hint for an interrupted upgrade.
     pub(crate) fn upgrade_leaves(&self) -> Halfway {
         Halfway {
-            rest: "each node runs on, with newer programs or with those of before".to_owned(),
+            rest: "all nodes keep running, each with either the new or the previous binaries".to_owned(),
             next: self.interruption.again(&[]),
             undo: None,
         }
@@ -182,7 +182,7 @@ impl Ui {
     /// dropped. Returns `None` if the command handles signals itself.
     pub fn interrupted(&self) -> Option<impl Drop + use<'_>> {
         let said = self.interruption.said()?;
-        let quiet = self.screen.quiet();
+        let quiet = self.spinners.quiet();
         self.show_typing();
         if self.json() {
             let message = if said.is_empty() { "interrupted" } else { &said };
@@ -209,7 +209,7 @@ impl Ui {
         }
     }
 
-    /// Asks the operator to confirm by typing `word`, unless `--yes` was given.
+    /// Asks the operator to confirm by typing `expected`, unless `--yes` was given.
     ///
     /// # Errors
     /// Returns a [`Failure`] if the session is not interactive or the answer does not match.
@@ -218,16 +218,16 @@ impl Ui {
             return Ok(());
         }
         if self.json() || !self.terminal || !io::stdin().is_terminal() {
-            let message = format!("{what}; there is no terminal to ask at: run it again with --yes");
+            let message = format!("{what}; cannot ask for confirmation without a terminal: rerun the command with --yes");
             return Err(Failure::new(Reason::ConfirmationNeeded, message));
         }
-        note(&format!("{what}\ntype {word} to go on: "), "");
+        note(&format!("{what}\ntype {word} to confirm: "), "");
         let mut answer = String::new();
         let read = io::stdin().read_line(&mut answer);
         if read.is_ok() && answer.trim() == word {
             return Ok(());
         }
-        Err(Failure::new(Reason::ConfirmationNeeded, "not confirmed: nothing was done"))
+        Err(Failure::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"))
     }
 
     /// Returns whether prompts are allowed: the session is interactive and `--yes` was not given.
@@ -344,7 +344,7 @@ pub(crate) fn print(text: &str) -> Result<bool, Failure> {
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(err) if err.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(err) => Err(Failure::new(Reason::LocalState, format!("cannot write to standard output: {err}"))),
+        Err(err) => Err(Failure::new(Reason::LocalState, format!("failed to write to standard output: {err}"))),
     }
 }
 

@@ -45,7 +45,7 @@ impl Drop for Screen {
 fn failed(err: &io::Error) -> Failure {
     Failure::new(
         Reason::LocalState,
-        format!("cannot draw on the terminal: {err}; morpheus status shows the same as text"),
+        format!("failed to draw on the terminal: {err}; run `morpheus status` for plain text output"),
     )
 }
 

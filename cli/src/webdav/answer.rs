@@ -6,7 +6,7 @@ use super::http::Answer;
 
 /// Error for an unsuccessful response. Its message includes a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the server answers {status}{}", said(*.status, .method, .location.as_deref()))]
+#[error("the server returned HTTP {status}{}", status_explanation(*.status, .method, .location.as_deref()))]
 pub struct Refused {
     status: u16,
     method: &'static str,
@@ -47,28 +47,30 @@ pub fn kind(op: Op, status: u16) -> Kind {
 }
 
 /// Returns the explanation and remedy for a status, as a suffix for the error message.
-fn said(status: u16, method: &str, location: Option<&str>) -> String {
+fn status_explanation(status: u16, method: &str, location: Option<&str>) -> String {
     match (status, location) {
         (300..400, Some(to)) => {
             let to = to.split(['?', '#']).next().unwrap_or_default();
-            format!(", a redirect to {}: write that host and path into registry.url", to.escape_default())
+            format!(", a redirect to {}: set registry.url to that host and path", to.escape_default())
         }
         _ => match status {
-            401 | 407 => ": user name or password is wrong: check registry.username and registry.password",
-            403 => " (forbidden): give the user the right to write there, and check registry.url",
+            401 | 407 => ": wrong user name or password; check registry.username and registry.password",
+            403 => " (forbidden): grant the user write access to the directory, and check registry.url",
             404 | 410 => " (not found)",
             405 => {
                 return format!(
-                    ": it takes no {method} there: is registry.url in a WebDAV directory, and WebDAV enabled?"
+                    ": {method} is not allowed; check that WebDAV is enabled and that registry.url is in a \
+                     WebDAV directory"
                 );
             }
-            409 => ": the directory above it does not exist",
-            412 => ": something else stands there",
-            413 => ": that is too big for it",
-            423 => " (locked): another WebDAV client, an editor perhaps, keeps a lock on it: close it there",
-            429 => ": too many requests: wait",
-            507 => " (insufficient storage): the share is full: free space",
-            500.. => ": it has a fault of its own: try again later",
+            409 => ": the parent directory does not exist",
+            412 => " (precondition failed): the target already exists or has changed",
+            413 => ": the request is too large",
+            423 => " (locked): another WebDAV client, such as an editor, holds a lock on the file; close it \
+                    in that client",
+            429 => ": too many requests; try again later",
+            507 => " (insufficient storage): the share is full; free some space",
+            500.. => " (server error): try again later",
             _ => "",
         }
         .to_owned(),

@@ -59,6 +59,6 @@ mod tests {
             std::future::pending::<()>().await;
         });
         drop(bridge);
-        assert!(gone.recv().is_err(), "the runtime dropped what it ran");
+        assert!(gone.recv().is_err(), "the runtime must drop its tasks");
     }
 }

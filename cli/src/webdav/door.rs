@@ -19,7 +19,7 @@
 //!
 //! **Acquiring the lease.** The lease directory is listed regardless of the response to the MOVE. In a race, WsgiDAV
 //! moves the second directory inside the first, and it is then moved out again. Whether MOVE provides mutual exclusion
-//! at all is tested once, on two private directories (`proof`).
+//! at all is tested once, on two private directories (`conformance`).
 //!
 //! **Reading for an update.** After a node replaces a file, lighttpd serves the old contents for a second or two, and
 //! rclone truncates the new contents to the old length. A server-side copy under a new name always has the current
@@ -68,7 +68,7 @@ pub struct WebDav {
 }
 
 impl WebDav {
-    /// Creates the backend for the directory of `place`, without sending any request.
+    /// Creates the backend for the directory of `location`, without sending any request.
     pub fn new(place: Place, http: Box<dyn Http>) -> Self {
         let [met, proven, lax] = [const { AtomicBool::new(false) }; 3];
         Self { place, http, met, honours: OnceLock::new(), proven, lax, refusals: AtomicU32::new(0) }
@@ -245,7 +245,8 @@ impl WebDav {
         let tried = self.put(Op::Publish, path, Some(("If-Match", NOBODYS.to_owned())), bytes);
         let honours = match tried {
             Ok(()) => {
-                tracing::warn!(server = %self.place.dir(), "the server ignores If-Match: the lease alone excludes");
+                tracing::warn!(server = %self.place.dir(),
+                    "WebDAV server ignores If-Match; only the lease prevents concurrent updates");
                 false
             }
             Err(err) if err.kind == Kind::Changed => true,
@@ -273,16 +274,16 @@ impl WebDav {
         if now.is(&state) {
             return Ok(condition.filter(|_| looks));
         }
-        let (path, source) = (self.shown(publish.target), "it has changed".into());
+        let (path, source) = (self.shown(publish.target), "the file has changed since it was read".into());
         Err(DoorError { op: Op::Publish, path, kind: Kind::Changed, source })
     }
 
-    /// Removes a directory recursively if `due` accepts its listing. The listing is checked before the directory is
-    /// moved to a private name, and again afterwards.
+    /// Removes a directory recursively if `should_remove` accepts its listing. The listing is checked before the
+    /// directory is moved to a private name, and again afterwards.
     fn remove_if(&self, path: &str, due: impl Fn(&Vec<String>) -> bool) -> Result<(), DoorError> {
         let look = |path: &str| self.list(path).map_err(|err| DoorError { op: Op::Rmdir, ..err });
         let other = || {
-            let source = "it holds what another put there".into();
+            let source = "the directory contains another client's files".into();
             Err(DoorError { op: Op::Rmdir, path: self.shown(path), kind: Kind::NotEmpty, source })
         };
         if !due(&look(path)?) {
@@ -299,7 +300,7 @@ impl WebDav {
             if let Err(err) = self.shift_dir(Op::Rmdir, &away, path) {
                 // A third client has taken the name. The displaced owner will find its directory gone and start over,
                 // so it can be deleted.
-                tracing::info!(%err, "cannot put back a directory that another has filled");
+                tracing::info!(%err, "failed to restore a directory that another client had written to");
                 self.clear(&away);
             }
             return other();
@@ -312,7 +313,8 @@ impl WebDav {
     pub(super) fn clear(&self, away: &str) {
         let url = self.place.url_of_dir(away);
         match self.done(Op::Rmdir, "DELETE", &url, &[], &[]) {
-            Err(err) if err.kind != Kind::NotFound => tracing::debug!(%err, "left to the sweep"),
+            Err(err) if err.kind != Kind::NotFound => tracing::debug!(%err,
+                "failed to delete a temporary directory; a later cleanup will remove it"),
             _ => {}
         }
     }
@@ -344,7 +346,7 @@ impl Door for WebDav {
         let headers = vec![("Destination", self.place.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
         if let Err(err) = self.done(Op::Read, "COPY", &self.place.url(path), &headers, &[]) {
             // Without COPY, read again. The second result is at least as recent as the first.
-            tracing::debug!(%err, "the server copies no file");
+            tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
             return self.read(path);
         }
         let (bytes, _) = self.read(&copy)?;
@@ -373,7 +375,8 @@ impl Door for WebDav {
         // The server may have moved the directory inside the existing one. If so, move it back.
         let inside = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
         let _ = self.shift_dir(Op::MoveNew, &inside, from);
-        let (path, source) = (self.shown(to), "another's stands there, whatever the server answered".into());
+        let (path, source) = (self.shown(to),
+            "the target directory belongs to another client, although the server reported success".into());
         Err(DoorError { op: Op::MoveNew, path, kind: Kind::Exists, source })
     }
 

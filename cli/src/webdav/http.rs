@@ -70,27 +70,28 @@ impl<H: Http + ?Sized> Http for Arc<H> {
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The host name did not resolve.
-    #[error("the host name is not resolved: check it, and this machine's DNS")]
+    #[error("failed to resolve the host name; check its spelling and this machine's DNS settings")]
     NotResolved,
     /// No connection could be established.
-    #[error("no connection, {0}: check host and port, and this machine's network")]
+    #[error("failed to connect: {0}; check the host, the port and this machine's network")]
     NoConnection(String),
     /// The TLS handshake or the certificate verification failed.
     #[error(
-        "TLS failed, {0}: check the host name; a certificate of your own has to be known to this machine (SSL_CERT_FILE)"
+        "TLS handshake failed: {0}; check the host name, and set SSL_CERT_FILE if the server uses a private \
+         CA"
     )]
     Tls(String),
     /// The request may have been sent, and it is unknown whether it took effect.
-    #[error("no answer, {0}")]
+    #[error("no response: {0}")]
     Lost(String),
     /// The response is too large. Holds its size and the limit, in bytes.
-    #[error("{0} bytes, and {1} are the most")]
+    #[error("the response of {0} bytes exceeds the limit of {1} bytes")]
     TooBig(u64, u64),
 }
 
 impl HttpError {
-    /// Returns the backend error kind. `met` is whether the server has responded before, in which case a connection
-    /// failure is treated as transient.
+    /// Returns the backend error kind. `has_responded` is whether the server has responded before, in which case a
+    /// connection failure is treated as transient.
     pub fn kind(&self, met: bool) -> Kind {
         match self {
             Self::TooBig(..) => Kind::TooBig,
@@ -122,7 +123,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for the server of `place`. The process's TLS provider must already be installed.
+    /// Creates a client for the server of `location`. The process's TLS provider must already be installed.
     ///
     /// # Errors
     /// Returns a [`Failure`] if TLS cannot be initialized or the thread cannot be started.
@@ -137,7 +138,7 @@ impl Client {
         let builder = if place.is_local() { builder.no_proxy() } else { builder };
         let client = builder
             .build()
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("no HTTP client: {}", chain(&err))))?;
+            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))?;
         Ok(Self { bridge: Bridge::start().map_err(Failure::no_runtime)?, client, login })
     }
 }
@@ -148,7 +149,7 @@ impl Http for Client {
         let (asked, call) = (Instant::now(), format!("{method} {url}"));
         let most = if method == "PROPFIND" { MAX_LISTING } else { MAX_BYTES };
         let puts_nothing = method == "PUT" && body.is_empty();
-        let method = method.parse().map_err(|_| HttpError::Lost(format!("{method} is no method")))?;
+        let method = method.parse().map_err(|_| HttpError::Lost(format!("invalid HTTP method {method}")))?;
         let mut request = self
             .client
             .request(method, url)
@@ -162,7 +163,7 @@ impl Http for Client {
         }
         let exchange = exchange(request.body(body), most);
         let answer = self.bridge.run(exchange);
-        let answer = answer.unwrap_or_else(|| Err(HttpError::Lost("the client has ended".to_owned())));
+        let answer = answer.unwrap_or_else(|| Err(HttpError::Lost("the HTTP client thread has exited".to_owned())));
         let status = answer.as_ref().map_or(0, |answer| answer.status);
         tracing::debug!("{call}: {status} in {} ms", asked.elapsed().as_millis());
         answer
@@ -205,15 +206,15 @@ fn failed(err: &reqwest::Error) -> HttpError {
         tls = tls.or_else(|| tls_cause(part));
         next = part.source();
     }
-    let last = parts.last().cloned().unwrap_or_else(|| "the client does not say why".to_owned());
+    let last = parts.last().cloned().unwrap_or_else(|| "unknown cause".to_owned());
     match tls {
         Some(cause) => HttpError::Tls(cause),
         None if parts.iter().any(|part| part.contains("dns error")) => HttpError::NotResolved,
         None if err.is_connect() && err.is_timeout() => {
-            HttpError::NoConnection(format!("none in {} s", CONNECT.as_secs()))
+            HttpError::NoConnection(format!("timed out after {} s", CONNECT.as_secs()))
         }
         None if err.is_connect() => HttpError::NoConnection(last),
-        None if err.is_timeout() => HttpError::Lost(format!("none in {} s", DEADLINE.as_secs())),
+        None if err.is_timeout() => HttpError::Lost(format!("timed out after {} s", DEADLINE.as_secs())),
         None => HttpError::Lost(last),
     }
 }

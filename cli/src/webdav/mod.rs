@@ -4,8 +4,8 @@
 //! implemented here. [`door`] describes how file system operations are emulated over HTTP.
 //!
 //! - [`Place`] splits the URL into a directory and a file name.
-//! - [`propfind`] parses listings, [`answer`] status codes, and `state` ETags. All are pure.
-//! - `proof` checks before the first update that the server provides mutual exclusion.
+//! - [`propfind`] parses listings, [`answer`] status codes, and `etag` ETags. All are pure.
+//! - `conformance` checks before the first update that the server provides mutual exclusion.
 //! - [`Http`] is the transport trait, and [`Client`] is its real implementation.
 //!
 //! Credentials are sent only to the configured host because redirects are never followed. They never appear in a URL,

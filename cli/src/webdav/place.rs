@@ -23,7 +23,7 @@ pub struct PlaceError {
     pub remedy: &'static str,
 }
 
-const EXAMPLE: &str = "write https://HOST/DIRECTORY/registry.json";
+const EXAMPLE: &str = "use the form https://HOST/DIRECTORY/registry.json";
 
 impl Place {
     /// Parses and validates the document's URL.
@@ -34,24 +34,24 @@ impl Place {
     pub fn parse(text: &str) -> Result<Self, PlaceError> {
         let refuse = |what, remedy| Err(PlaceError { what, remedy });
         let Ok(mut dir) = Url::parse(text) else {
-            return refuse("is no URL", EXAMPLE);
+            return refuse("is not a valid URL", EXAMPLE);
         };
         if !matches!(dir.scheme(), "https" | "http") {
-            return refuse("is no https URL", EXAMPLE);
+            return refuse("is not an https URL", EXAMPLE);
         }
         if !dir.username().is_empty() || dir.password().is_some() {
-            let remedy = "write it without them, and set registry.username and registry.password";
-            return refuse("holds a user name or a password, which would end up in logs", remedy);
+            let remedy = "remove them from the URL, and set registry.username and registry.password";
+            return refuse("contains a user name or a password, which would end up in logs", remedy);
         }
         if dir.scheme() == "http" && !is_loopback(&dir) {
-            return refuse("would send the password without TLS", "write https://");
+            return refuse("would send the password without TLS", "use https://");
         }
         if dir.query().is_some() || dir.fragment().is_some() {
-            return refuse("has a `?` or a `#`", EXAMPLE);
+            return refuse("must not contain a `?` or a `#`", EXAMPLE);
         }
         let file = dir.path_segments().and_then(|mut parts| parts.next_back()).map(decoded);
         let Some(file) = file.filter(|file| file.len() > ".json".len() && file.ends_with(".json")) else {
-            return refuse("does not end in the name of a file, like registry.json", EXAMPLE);
+            return refuse("does not end in a JSON file name such as registry.json", EXAMPLE);
         };
         if let Ok(mut parts) = dir.path_segments_mut() {
             parts.pop().push("");
@@ -144,13 +144,13 @@ mod tests {
     #[test]
     fn invalid_url_is_rejected_without_showing_its_password() {
         for (url, part) in [
-            ("registry.json", "no URL"),
-            ("ftp://h/registry.json", "no https URL"),
+            ("registry.json", "not a valid URL"),
+            ("ftp://h/registry.json", "not an https URL"),
             ("https://me:hunter2@h/registry.json", "user name or a password"),
             ("http://h/registry.json", "without TLS"),
             ("http://[fd00::1]/registry.json", "without TLS"),
-            ("https://h/morpheus/", "name of a file"),
-            ("https://h/.json", "name of a file"),
+            ("https://h/morpheus/", "JSON file name"),
+            ("https://h/.json", "JSON file name"),
             ("https://h/registry.json?x", "a `?`"),
         ] {
             let err = Place::parse(url).unwrap_err();

@@ -16,7 +16,7 @@ const PATIENCE: u32 = 12;
 
 /// Error message for a stale directory cache, which rclone has with its default options.
 pub(super) const LATE: &str =
-    "its server shows for minutes what is no more (rclone: serve with --dir-cache-time 0s)";
+    "the WebDAV server serves stale directory listings (for rclone, serve with --dir-cache-time 0s)";
 
 /// Runs the conformance check unless it has already passed.
 pub(super) fn once(door: &WebDav) -> Result<(), DoorError> {
@@ -62,7 +62,9 @@ fn excludes(door: &WebDav, first: &str, second: &str) -> Result<(), DoorError> {
     if left == ["one"] {
         return Ok(());
     }
-    Err(unfit(door, "its server moves a directory onto another, so that two would hold the lease at once"))
+    Err(unfit(door,
+        "the WebDAV server allows moving a directory onto an existing one, so two clients could hold the \
+         lease at once"))
 }
 
 fn prepare(door: &WebDav, dir: &str, name: &str) -> Result<(), DoorError> {
@@ -81,7 +83,7 @@ fn replaces(door: &WebDav, path: &str) -> Result<(), DoorError> {
             return Ok(());
         }
     }
-    Err(unfit(door, "its server takes a new version of a file and goes on showing another"))
+    Err(unfit(door, "the WebDAV server keeps serving a file's old contents after it is overwritten"))
 }
 
 pub(super) fn unfit(door: &WebDav, what: &'static str) -> DoorError {

@@ -25,15 +25,15 @@ const DEEPEST: u32 = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ListingError {
     /// The XML is malformed, truncated or exceeds a limit.
-    #[error("the server's listing cannot be read: {0}")]
+    #[error("failed to parse the server's directory listing: {0}")]
     Xml(String),
     /// The listing does not include the requested resource.
-    #[error("the server's listing is not of what was asked for")]
+    #[error("the server's directory listing does not include the requested path")]
     Foreign,
-    #[error("it is a file and no directory")]
+    #[error("the path is a file, not a directory")]
     NoDirectory,
     /// The listing has no modification time for the resource.
-    #[error("the server does not say when it was changed")]
+    #[error("the server did not report a modification time")]
     NoTime,
 }
 
@@ -83,7 +83,7 @@ fn members(xml: &[u8], base: &Url) -> Result<Vec<Member>, ListingError> {
         match &event {
             // Limit the parsing cost, because each name is resolved against all enclosing namespaces.
             Event::Start(start) | Event::Empty(start) if nested > DEEPEST || start.len() > MAX_TAG => {
-                return Err(bad(&"it is no listing of files"));
+                return Err(bad(&"a tag is too long or nested too deeply"));
             }
             Event::Start(start) | Event::Empty(start) => {
                 content.clear();
@@ -100,7 +100,7 @@ fn members(xml: &[u8], base: &Url) -> Result<Vec<Member>, ListingError> {
                 content.push_str(&unescape(&reference).map_err(|err| bad(&err))?);
             }
             Event::End(end) => match dav(&reader, end.name()) {
-                Some("href") if content.len() > MAX_PATH => return Err(bad(&"a path in it is too long")),
+                Some("href") if content.len() > MAX_PATH => return Err(bad(&"a path is too long")),
                 Some("href") => current.parts = parts(&named(base, content.trim())),
                 Some("getlastmodified") => current.modified = time(content.trim()),
                 // Ignore entries below the requested depth.
@@ -111,7 +111,7 @@ fn members(xml: &[u8], base: &Url) -> Result<Vec<Member>, ListingError> {
             },
             Event::Eof if whole => return Ok(members),
             // A truncated listing may be missing entries.
-            Event::Eof => return Err(bad(&"it has no end")),
+            Event::Eof => return Err(bad(&"the XML is truncated")),
             _ => {}
         }
     }

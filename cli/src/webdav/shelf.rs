@@ -40,14 +40,14 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// Creates a client for the directory of `place`. The process's TLS provider must already be installed.
+    /// Creates a client for the directory of `location`. The process's TLS provider must already be installed.
     pub fn new(place: Place, login: Login) -> Result<Self, Failure> {
         let builder =
             reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(CONNECT);
         let builder = if place.is_local() { builder.no_proxy() } else { builder };
         let client = builder
             .build()
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("no HTTP client: {}", chain(&err))))?;
+            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))?;
         Ok(Self { place, login, client })
     }
 
@@ -170,11 +170,11 @@ impl Shelf {
         while let Some(next) = last.source() {
             last = next;
         }
-        let why = if err.source().is_none() { "no answer".to_owned() } else { last.to_string() };
-        let why = if err.is_timeout() { "no answer in time".to_owned() } else { why };
+        let why = if err.source().is_none() { "no response".to_owned() } else { last.to_string() };
+        let why = if err.is_timeout() { "timed out".to_owned() } else { why };
         Failure::new(
             Reason::UploadFailed,
-            format!("{}: {why}; {}", self.url(path), Reason::UploadFailed.remedy()),
+            format!("request to {} failed: {why}; {}", self.url(path), Reason::UploadFailed.remedy()),
         )
     }
 
@@ -185,7 +185,7 @@ impl Shelf {
             _ => Reason::UploadFailed,
         };
         let url = self.url(path);
-        Failure::new(reason, format!("{method} {url} is refused: HTTP {status}; {}", reason.remedy()))
+        Failure::new(reason, format!("{method} {url} failed with HTTP {status}; {}", reason.remedy()))
     }
 }
 

@@ -100,7 +100,7 @@ fn config_file_is_searched_in_a_fixed_order() {
     let own = write(".morpheus/config.yaml");
     assert_eq!(path(&[]), own);
     write("config.yaml");
-    assert_eq!(path(&[]), own, "not what lies where one stands");
+    assert_eq!(path(&[]), own, "config.yaml in the current directory must be ignored");
     assert_eq!(path(&["--config", "config.yaml"]), "config.yaml");
     let other = write("other.yaml");
     let mut command = home.command(&["config", "path"]);
@@ -138,5 +138,5 @@ fn config_in_the_current_directory_cannot_leak_secrets() {
         let open = run(&[arguments, &["--config", "config.yaml"]].concat()).exits(78);
         assert!(open.err.contains("can be written by others"), "{open:?}");
     }
-    assert!(server.accept().is_err(), "nobody was asked anything");
+    assert!(server.accept().is_err(), "morpheus must not connect to the registry server");
 }

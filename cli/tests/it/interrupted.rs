@@ -7,7 +7,7 @@ use crate::kit::{Home, cut, until};
 
 /// Starts a command and discards its output.
 fn start(command: &mut Command) -> Child {
-    command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("morpheus runs")
+    command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("failed to run morpheus")
 }
 
 /// Returns conditions that mark the externally visible stages of planting or growing to three nodes. Each stays true
@@ -48,7 +48,7 @@ fn killed_plant_is_completed_by_running_it_again() {
     for moment in 0..6 {
         let home = Home::new();
         let plant = start(&mut home.plant(&["medium", "--name", "grove"]));
-        until("the moment", || moments(&home)[moment]());
+        until("the command reaches the stage at which it is killed", || moments(&home)[moment]());
         cut(plant);
         // If the kill came before the record was written, this plants a new forest. If it came after completion, the
         // name is taken.
@@ -64,7 +64,7 @@ fn killed_plant_can_be_torn_down() {
     for moment in 2..6 {
         let home = Home::new();
         let plant = start(&mut home.plant(&["medium", "--name", "grove"]));
-        until("the moment", || moments(&home)[moment]());
+        until("the command reaches the stage at which it is killed", || moments(&home)[moment]());
         cut(plant);
         fall(&home);
     }
@@ -76,7 +76,7 @@ fn killed_grow_is_completed_without_duplicate_nodes() {
         let home = Home::new();
         home.planted(&["--name", "grove"]).exits(0);
         let grow = start(&mut home.command(&["grow", "grove", "--nodes", "2"]));
-        until("the moment", || moments(&home)[moment]());
+        until("the command reaches the stage at which it is killed", || moments(&home)[moment]());
         cut(grow);
         if home.registry()["forests"]["grove"]["pending"]
             .as_array()
@@ -95,7 +95,7 @@ fn killed_teardown_is_completed_by_running_it_again() {
         let home = Home::new();
         home.planted(&["medium", "--name", "grove"]).exits(0);
         let teardown = start(&mut home.command(&["teardown", "grove", "--yes"]));
-        until("the moment", || match moment {
+        until("the command reaches the stage at which it is killed", || match moment {
             0 => true,
             1 => {
                 home.registry()["forests"]["grove"]["removed"].is_object()
@@ -116,7 +116,7 @@ fn concurrent_command_on_the_same_forest_is_refused_with_the_holder_pid() {
     let home = Home::new();
     let mut first = home.plant(&["--name", "grove", "--timeout", "600"]);
     let first = start(first.env("FAKE_WARN", "grove-node-1"));
-    until("it waits for its node", || !home.agents("grove").is_empty());
+    until("the first plant command has started its agent", || !home.agents("grove").is_empty());
     let second = home.planted(&["--name", "grove"]).exits(1);
     assert!(second.err.contains(&format!("process {}", first.id())), "{second:?}");
     cut(first);

@@ -26,7 +26,7 @@ pub(crate) struct Said {
 
 impl Said {
     fn of(output: &Output) -> Self {
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is not UTF-8");
         Self { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
@@ -53,7 +53,7 @@ impl Home {
     pub(crate) fn new() -> Self {
         // morpheus rejects a configuration file that a umask of 002 leaves writable by the group.
         forest_core::umask::restrict();
-        Self(TempDir::with_prefix("morpheus.").expect("a temporary directory"))
+        Self(TempDir::with_prefix("morpheus.").expect("failed to create a temporary directory"))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -74,7 +74,7 @@ impl Home {
     }
 
     pub(crate) fn run(&self, arguments: &[&str]) -> Said {
-        Said::of(&self.command(arguments).output().expect("morpheus runs"))
+        Said::of(&self.command(arguments).output().expect("failed to run morpheus"))
     }
 
     /// Builds a `plant local` command with the fake binaries and these additional arguments.
@@ -93,12 +93,12 @@ impl Home {
     /// directory.
     pub(crate) fn pids(&self, part: &str) -> Vec<i32> {
         let mark = self.path().join(".local/state").join("morpheus/local").join(part);
-        let mark = mark.to_str().expect("a plain path").trim_end_matches('/').to_owned();
+        let mark = mark.to_str().expect("the state path is not UTF-8").trim_end_matches('/').to_owned();
         let holds = |pid: i32, file: &str| {
             let text = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
             String::from_utf8_lossy(&text).contains(&mark)
         };
-        let entries = std::fs::read_dir("/proc").expect("/proc").flatten();
+        let entries = std::fs::read_dir("failed to list /proc").expect("failed to list /proc").flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
         pids.filter(|pid| holds(*pid, "cmdline") || holds(*pid, "environ")).collect()
     }
@@ -116,7 +116,7 @@ impl Home {
     pub(crate) fn registry(&self) -> Value {
         let text =
             std::fs::read_to_string(self.state().join("registry.json")).unwrap_or_else(|_| "{}".to_owned());
-        serde_json::from_str(&text).expect("the registry parses at every moment")
+        serde_json::from_str(&text).expect("registry.json must always be valid JSON")
     }
 
     /// Asserts that no process, directory, record, entry or lock file of `forest` remains.
@@ -125,7 +125,7 @@ impl Home {
         assert!(!self.state().join("forests").join(forest).exists());
         let registry = self.registry();
         assert_eq!((registry["forests"].get(forest), registry["nodes"].get(forest)), (None, None));
-        let left = std::fs::read_dir(self.state()).expect("the state").flatten();
+        let left = std::fs::read_dir(self.state()).expect("failed to list the state directory").flatten();
         let left: Vec<_> = left.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         assert!(!left.contains(&format!(".{forest}.lock")), "{left:?}");
     }
@@ -140,7 +140,7 @@ impl Drop for Home {
 }
 
 pub(crate) fn said(command: &mut Command) -> Said {
-    Said::of(&command.output().expect("morpheus runs"))
+    Said::of(&command.output().expect("failed to run morpheus"))
 }
 
 /// Sends SIGKILL to one process.
@@ -155,30 +155,30 @@ pub(crate) fn kill(pid: i32) {
 pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + LONG;
     while !condition() {
-        assert!(Instant::now() < end, "in vain: {what}");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         std::thread::yield_now();
     }
 }
 
 /// Kills a running command with SIGKILL, and reaps it.
 pub(crate) fn cut(mut child: Child) {
-    child.kill().expect("it can be killed");
-    child.wait().expect("it can be reaped");
+    child.kill().expect("failed to kill the command");
+    child.wait().expect("failed to wait for the killed command");
 }
 
 /// Runs `command` at a terminal and types `answer`. Returns the exit code and what the terminal showed.
 pub(crate) fn run_at_terminal(mut command: Command, answer: &str) -> (Option<i32>, String) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let mut controller = File::from(openpt(flags).expect("a pseudoterminal"));
-    unlockpt(&controller).expect("the terminal can be unlocked");
-    let terminal = ioctl_tiocgptpeer(&controller, flags).expect("the terminal's other side");
-    let copy = || terminal.try_clone().expect("a descriptor");
-    let mut child = command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("morpheus starts");
+    let mut controller = File::from(openpt(flags).expect("failed to open a pseudoterminal"));
+    unlockpt(&controller).expect("failed to unlock the pseudoterminal");
+    let terminal = ioctl_tiocgptpeer(&controller, flags).expect("failed to open the child's side of the pseudoterminal");
+    let copy = || terminal.try_clone().expect("failed to clone a file descriptor");
+    let mut child = command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("failed to start morpheus");
     // Reading ends only when the child holds the last descriptor of the other side and closes it.
     drop((command, terminal));
-    writeln!(controller, "{answer}").expect("the answer can be typed");
+    writeln!(controller, "{answer}").expect("failed to write the answer to the terminal");
     let mut shown = Vec::new();
     // Linux reports that close as an I/O error.
     let _ = controller.read_to_end(&mut shown);
-    (child.wait().expect("morpheus exits").code(), String::from_utf8_lossy(&shown).into_owned())
+    (child.wait().expect("failed to wait for morpheus").code(), String::from_utf8_lossy(&shown).into_owned())
 }

@@ -45,7 +45,7 @@ fn text_output_shows_tables_and_a_client_url() {
         "{planted:?}"
     );
     assert!(planted.err.contains("grove-node-1  ready"), "{planted:?}");
-    assert!(!planted.out.contains('\u{1b}') && !planted.err.contains('\u{1b}'), "no colour in a pipe");
+    assert!(!planted.out.contains('\u{1b}') && !planted.err.contains('\u{1b}'), "piped output must not contain colour codes");
     assert!(home.run(&["list"]).exits(0).out.contains("grove   local"));
     assert!(home.run(&["status", "grove"]).exits(0).out.starts_with("grove: pass\n"));
     assert!(
@@ -56,7 +56,7 @@ fn text_output_shows_tables_and_a_client_url() {
     );
     let asks = home.run(&["teardown", "grove"]).exits(2);
     assert!(asks.err.contains("--yes"), "{asks:?}");
-    assert_eq!(home.agents("grove").len(), 1, "nothing was done");
+    assert_eq!(home.agents("grove").len(), 1, "an unconfirmed teardown must not stop the agent");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn agent_exit_is_reported_immediately_with_its_last_log_line() {
     let mut plant = home.plant(&["--name", "grove", "--timeout", "600", "--json"]);
     let ended = said(plant.env("FAKE_EXIT", "grove-node-1")).exits(4).json();
     assert_eq!(ended["nodes"][0]["status"], "exited");
-    assert!(ended["error"]["message"].as_str().unwrap().contains("told to end"), "{ended}");
+    assert!(ended["error"]["message"].as_str().unwrap().contains("FAKE_EXIT is set"), "{ended}");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn grow_offers_to_add_a_node_under_load_only_on_a_terminal() {
     said(home.plant(&["--name", "grove"]).env("FAKE_CPU", "95")).exits(0);
     let quiet = home.run(&["grow", "grove"]).exits(0);
     assert!(!quiet.err.contains("[y/N]") && quiet.out.contains("morpheus grow grove --nodes 1"), "{quiet:?}");
-    assert!(!quiet.out.contains('\u{1b}') && !quiet.err.contains('\u{1b}'), "no colour in a pipe: {quiet:?}");
+    assert!(!quiet.out.contains('\u{1b}') && !quiet.err.contains('\u{1b}'), "piped output must not contain colour codes: {quiet:?}");
     for (answer, nodes) in [("", 1), ("y", 2)] {
         let mut grow = home.command(&["grow", "grove"]);
         grow.env("FAKE_CPU", "95");
@@ -164,8 +164,8 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
     home.planted(&["medium", "--name", "grove"]).exits(0);
     let before = home.agents("grove");
     kill(before[0]);
-    until("the agent is gone", || home.agents("grove").len() == 2);
-    home.run(&["grow", "grove", "--repair"]).exits(0);
+    until("the killed agent has exited", || home.agents("grove").len() == 2);
+    home.run(&["repair", "grove"]).exits(0);
     let after = home.agents("grove");
     assert_eq!(after.len(), 3);
     assert!(before[1..].iter().all(|pid| after.contains(pid)));
@@ -173,9 +173,9 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
     for pid in home.pids("forests/") {
         kill(pid);
     }
-    until("all are gone", || home.pids("forests/").is_empty());
+    until("all killed processes have exited", || home.pids("forests/").is_empty());
     home.run(&["status", "grove"]).exits(4);
-    home.run(&["grow", "grove", "--repair"]).exits(0);
+    home.run(&["repair", "grove"]).exits(0);
     home.run(&["status", "grove"]).exits(0);
 }
 
@@ -184,8 +184,8 @@ fn teardown_stops_the_engine_of_a_dead_agent() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
     kill(home.agents("grove")[0]);
-    until("the agent is gone", || home.agents("grove").is_empty());
-    assert_eq!(home.pids("forests/grove/").len(), 1, "its engine lives");
+    until("the killed agent has exited", || home.agents("grove").is_empty());
+    assert_eq!(home.pids("forests/grove/").len(), 1, "the engine must outlive its killed agent");
     home.run(&["teardown", "grove", "--yes"]).exits(0);
     home.has_nothing_of("grove");
 }
@@ -220,7 +220,7 @@ fn logs_can_be_filtered_by_node_and_time_and_followed() {
     assert_eq!(
         home.run(&["logs", "grove", "--tail", "1"]).exits(0).out.lines().count(),
         3,
-        "one of each node"
+        "--tail 1 must print one line per node"
     );
     let wrong = home.run(&["logs", "grove", "grove-node-9"]).exits(3);
     assert!(wrong.err.contains("known: grove-node-1, grove-node-2"), "{wrong:?}");

@@ -36,8 +36,8 @@ pub(crate) struct ReleaseServer {
 impl ReleaseServer {
     /// Starts a server with a valid release for this machine's architecture.
     pub(crate) fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let base_url = format!("http://{}/releases", listener.local_addr().expect("a local address"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
+        let base_url = format!("http://{}/releases", listener.local_addr().expect("failed to get the listener's address"));
         let state = Arc::default();
         let server = Self { base_url, state: Arc::clone(&state) };
         std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| respond(&stream, &state)));
@@ -50,7 +50,7 @@ impl ReleaseServer {
     }
 
     pub(crate) fn request_count(&self) -> usize {
-        self.state.lock().expect("the state").request_count
+        self.state.lock().expect("the server state lock is poisoned").request_count
     }
 
     /// Serves `archive` with a matching checksum.
@@ -68,7 +68,7 @@ impl ReleaseServer {
     /// Sets the response for a file of the release. Like GitHub, the server first redirects to another path.
     pub(crate) fn serve(&self, file: &str, response: Response) {
         let asset = format!("/assets/{file}?signature=abc");
-        let responses = &mut self.state.lock().expect("the state").responses;
+        let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
         responses.insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), Response::Redirect(asset.clone()));
         responses.insert(asset, response);
     }
@@ -92,22 +92,22 @@ pub(crate) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_size(contents.len() as u64);
         header.set_mode(0o755);
-        builder.append_data(&mut header, format!("{directory}/{name}"), *contents).expect("a tar entry");
+        builder.append_data(&mut header, format!("{directory}/{name}"), *contents).expect("failed to append a tar entry");
     }
-    builder.into_inner().expect("a tar archive")
+    builder.into_inner().expect("failed to finish the tar archive")
 }
 
 pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(bytes).expect("a write to memory");
-    encoder.finish().expect("a write to memory")
+    encoder.write_all(bytes).expect("failed to compress the archive");
+    encoder.finish().expect("failed to compress the archive")
 }
 
 fn respond(mut stream: &TcpStream, state: &Mutex<State>) {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
-    let mut state = state.lock().expect("the state");
+    let mut state = state.lock().expect("the server state lock is poisoned");
     state.request_count += 1;
     let (status_and_header, body): (String, &[u8]) = match state.responses.get(path) {
         Some(Response::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),

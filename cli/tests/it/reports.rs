@@ -57,7 +57,7 @@ fn json_output_matches_the_golden_file() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/reports.txt");
     if !path.exists() {
         std::fs::write(&path, &found).unwrap();
-        panic!("{} was missing, and is written: look into it", path.display());
+        panic!("golden file {} was missing and has been created: review it", path.display());
     }
     assert_eq!(found, std::fs::read_to_string(path).unwrap());
 }

@@ -51,7 +51,7 @@ fn check_reports_setup_problems_with_their_fixes() {
     check("setup-check", &config);
     let item = |name: &str| {
         let all = config["checks"].as_array().unwrap();
-        all.iter().find(|item| item["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
+        all.iter().find(|item| item["name"] == name).unwrap_or_else(|| panic!("check {name} is missing from the output")).clone()
     };
     assert_eq!(
         (&item("file")["status"], &item("registry")["reason"]),
@@ -80,7 +80,7 @@ fn unknown_forest_or_command_gets_a_suggestion() {
 fn default_forest_does_not_have_to_be_named() {
     let home = Home::new();
     home.planted(&["--name", "grove"]).exits(0);
-    assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove", "there is no other");
+    assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove", "the only forest must be the default");
     home.planted(&["--name", "elm"]).exits(0);
     assert!(home.run(&["status"]).exits(2).err.contains("<FOREST>"));
     let none = home.run(&["use", "--json"]).exits(0).json();
@@ -90,8 +90,8 @@ fn default_forest_does_not_have_to_be_named() {
     assert_eq!(home.run(&["use"]).exits(0).out.trim(), "grove");
     assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove");
     let named = home.command(&["use"]).env("MORPHEUS_FOREST", "elm").output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&named.stdout).trim(), "elm", "what a shell says goes before it");
-    assert!(home.run(&["teardown", "--yes"]).exits(2).err.contains("<FOREST>"), "it is not lost by a slip");
+    assert_eq!(String::from_utf8_lossy(&named.stdout).trim(), "elm", "MORPHEUS_FOREST must override the stored default");
+    assert!(home.run(&["teardown", "--yes"]).exits(2).err.contains("<FOREST>"), "teardown must require an explicit forest name");
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn wrong_binaries_are_refused_before_any_change() {
     refused(&[&plant[..], &[agent.to_str().unwrap()]].concat(), "engine_not_executable");
     refused(&[&plant[..], &["/bin/true"]].concat(), "agent_start");
     let _ = home.planted(&["--name", "grove"]).exits(0);
-    refused(&["upgrade", "grove", "--engine", "/bin/true"], "engine_not_executable");
-    refused(&["upgrade", "grove", "--agent", "/bin/true"], "agent_start");
+    refused(&["upgrade", "grove", "--engine-binary", "/bin/true"], "engine_not_executable");
+    refused(&["upgrade", "grove", "--agent-binary", "/bin/true"], "agent_start");
     let _ = home.run(&["teardown", "grove", "--yes"]).exits(0);
 }
 
@@ -141,7 +141,7 @@ fn loopback_network_with_a_listener_is_skipped() {
     let home = Home::new();
     let ip = || {
         let planned = home.planted(&["--name", "grove", "--dry-run", "--json"]).exits(0).json();
-        planned["nodes"][0]["ip"].as_str().expect("an address").to_owned()
+        planned["nodes"][0]["ip"].as_str().expect("the planned node has no IP address").to_owned()
     };
     let first = ip();
     let _listener = std::net::TcpListener::bind(format!("{first}:8223")).unwrap();

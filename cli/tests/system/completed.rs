@@ -7,7 +7,7 @@ use crate::kit::Home;
 
 /// Returns the completions for the last of these words, excluding options.
 fn offered(home: &Home, words: &[&str]) -> Vec<String> {
-    let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("a directory");
+    let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("the morpheus binary has no parent directory");
     let script = format!(
         "source <(morpheus completions bash); COMP_WORDS=({words}); COMP_CWORD={last}; COMP_TYPE=9
          _clap_complete_morpheus morpheus {current:?} {before:?} 2>/dev/null; printf '%s\\n' \"${{COMPREPLY[@]}}\"",
@@ -18,7 +18,7 @@ fn offered(home: &Home, words: &[&str]) -> Vec<String> {
     );
     let mut bash = Command::new("/bin/bash");
     bash.args(["--norc", "-c", &script]).env_clear().env("HOME", home.path()).stdin(Stdio::null());
-    let said = bash.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("bash");
+    let said = bash.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("failed to run bash");
     assert!(said.status.success(), "{said:?}");
     String::from_utf8_lossy(&said.stdout)
         .lines()
@@ -32,7 +32,7 @@ fn offered(home: &Home, words: &[&str]) -> Vec<String> {
 fn bash_completes_commands_forests_and_nodes_but_not_hidden_commands() {
     let home = Home::new();
     assert_eq!(offered(&home, &["morpheus", "status", "g"]), [""; 0]);
-    assert!(!home.state().exists(), "a look makes nothing");
+    assert!(!home.state().exists(), "completion must not create the state directory");
     home.planted(&["medium", "--name", "grove"]).exits(0);
     home.planted(&["--name", "elm"]).exits(0);
     assert_eq!(offered(&home, &["morpheus", "status", ""]), ["grove", "elm"]);

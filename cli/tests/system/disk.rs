@@ -25,7 +25,7 @@ fn on_a_small_disk(home: &Home, size: &str, script: &str) -> Output {
     );
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &setting]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    command.stdin(Stdio::null()).output().expect("a shell with mounts of its own")
+    command.stdin(Stdio::null()).output().expect("failed to run a shell in a private mount namespace")
 }
 
 #[test]

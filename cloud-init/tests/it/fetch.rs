@@ -121,7 +121,7 @@ fn failed_download_reports_the_url_but_not_the_password() {
     assert_eq!(output.status.code(), Some(22), "{output:?}");
     let said = text(&output.stderr);
     assert!(
-        said.contains(&format!("forest-agent was not fetched from {url}: ")) && said.contains("404"),
+        said.contains(&format!("failed to download forest-agent from {url}: ")) && said.contains("404"),
         "{said}"
     );
     assert!(!said.contains("horse"), "{said}");

@@ -17,8 +17,8 @@ const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846
 /// Returns the user data inputs of a NimsForest node that uses a StorageBox.
 fn example() -> UserData {
     UserData {
-        forest: "grove".parse().expect("an id"),
-        node: "grove-node-1".parse().expect("an id"),
+        forest: "grove".parse().expect("a valid id"),
+        node: "grove-node-1".parse().expect("a valid id"),
         share: Share {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: "u12345".into(),
@@ -43,5 +43,5 @@ fn download(url: &str) -> Download {
 }
 
 fn rendered(plan: &UserData) -> String {
-    plan.render().expect("user-data").expose().to_owned()
+    plan.render().expect("the user data renders").expose().to_owned()
 }

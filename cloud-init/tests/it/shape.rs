@@ -7,12 +7,12 @@ use forest_core::secret::Secret;
 use super::{download, example, rendered};
 
 #[test]
-fn the_whole_of_it() {
+fn user_data_with_all_options() {
     insta::assert_snapshot!(rendered(&example()));
 }
 
 #[test]
-fn the_least_of_it() {
+fn user_data_with_minimal_options() {
     let mut plan = example();
     plan.agent = Fetch { download: download("https://[2001:db8::1]/forest-agent"), login: false };
     plan.engine = Engine { kind: EngineKind::NatsServer, download: None };
@@ -21,18 +21,18 @@ fn the_least_of_it() {
 }
 
 #[test]
-fn it_stays_small() {
+fn user_data_stays_within_40_lines_and_3_kib() {
     let text = rendered(&example());
     assert!(text.lines().count() <= 40, "{} lines", text.lines().count());
     assert!(text.len() <= 3 * 1024, "{} bytes", text.len());
 }
 
 #[test]
-fn what_a_machine_could_not_use_is_refused_without_showing_it() {
+fn invalid_values_are_rejected_without_being_printed() {
     let refused = |change: &dyn Fn(&mut UserData)| {
         let mut plan = example();
         change(&mut plan);
-        let err = plan.render().expect_err("refused").to_string();
+        let err = plan.render().expect_err("the value is rejected").to_string();
         assert!(!err.contains("hunter2"), "{err}");
         err
     };
@@ -41,13 +41,13 @@ fn what_a_machine_could_not_use_is_refused_without_showing_it() {
         refused(&|plan| plan.share.password = text.clone())
     };
     assert_eq!(password(""), "the share's password is empty");
-    assert_eq!(password("hunter2\nx"), "the share's password is not one line of text");
-    assert_eq!(password("hunter2\r"), "the share's password is not one line of text");
-    assert_eq!(password("hunter2\0"), "the share's password is not one line of text");
+    assert_eq!(password("hunter2\nx"), "the share's password must be a single line of text");
+    assert_eq!(password("hunter2\r"), "the share's password must be a single line of text");
+    assert_eq!(password("hunter2\0"), "the share's password must be a single line of text");
     assert!(password(&"hunter2".repeat(74)).contains("512 bytes"));
     let url = |text: &str| refused(&|plan| plan.agent.download = download(text));
-    assert_eq!(url("http://box.test/agent"), "the URL of the agent is not https");
-    assert!(url("https://u:hunter2@box.test/agent").contains("belong elsewhere"));
+    assert_eq!(url("http://box.test/agent"), "the download URL of the agent must use https");
+    assert!(url("https://u:hunter2@box.test/agent").contains("must not contain a user name"));
     assert!(refused(&|plan| plan.witness = Some(download("https://hunter2@x/"))).contains("of the witness"));
     assert!(refused(&|plan| plan.share.username = "a:hunter2".into()).contains("a colon"));
     assert!(refused(&|plan| plan.share.username.clear()).contains("is empty"));
@@ -55,12 +55,12 @@ fn what_a_machine_could_not_use_is_refused_without_showing_it() {
     assert!(refused(&|plan| plan.share.source = "//box/backup\n".into()).contains("control character"));
     assert!(
         refused(&|plan| plan.share.source = format!("//box/{}", "x".repeat(40_000)))
-            .contains("32768 are the most")
+            .contains("the limit is 32768")
     );
 }
 
 #[test]
-fn debug_shows_no_password() {
+fn debug_output_hides_the_share_password() {
     let plan = example();
     let shown = format!("{plan:?} {:?}", plan.render().unwrap());
     assert!(!shown.contains("horse"), "{shown}");

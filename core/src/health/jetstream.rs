@@ -132,7 +132,8 @@ mod tests {
         let jetstream = JetStreamReport { details: details.collect(), ..JetStreamReport::default() };
         serde_json::from_value(json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n", "forest_id": "grove", "node_id": "n",
-            "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false,
+            "notes": [],
             "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
             "address": null, "uptime_seconds": 1, "step": "ready", "jetstream": jetstream, "checks": checks,
             "engine": {"kind": "nats-server", "version": null, "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},

@@ -19,7 +19,7 @@ pub fn verdict(nodes: &[Option<Status>]) -> Status {
     }
 }
 
-/// Returns a node's role labels. `leads` is separate from the report, because other nodes may name an unreachable node
+/// Returns a node's role labels. `is_leader` is separate from the report, because other nodes may name an unreachable node
 /// as the leader.
 #[must_use]
 pub fn duties(report: Option<&HealthReport>, leads: bool) -> Vec<&'static str> {

@@ -26,10 +26,10 @@ const WAY: ResolveFlags =
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     /// The path is not a regular file. The value describes its type.
-    #[error("{0} stands there, and no regular file")]
+    #[error("expected a regular file, found {0}")]
     NoFile(&'static str),
     /// The file is larger than any valid document. The value is its size in bytes.
-    #[error("{0} bytes, and {MAX_BYTES} are the most")]
+    #[error("{0} bytes exceed the limit of {MAX_BYTES}")]
     TooBig(u64),
 }
 

@@ -106,7 +106,7 @@ impl Probes {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClaimError {
     /// The node has a tombstone, because it was removed deliberately.
-    #[error("node {node} was removed from forest {forest} on purpose, {since}")]
+    #[error("node {node} was deliberately removed from forest {forest} at {since}")]
     Removed {
         /// The forest id.
         forest: ForestId,
@@ -116,16 +116,19 @@ pub enum ClaimError {
         since: String,
     },
     /// A live node of another instance has the same id.
-    #[error("another node answers under the id {id}: {other}", id = .0.id, other = Named(.0))]
+    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = Named(.0))]
     IdConflict(Box<Entry>),
     /// Another live machine has the same identity, because one of the two is a clone of the other.
-    #[error("a copy of this node lives: {other}, which is the same machine-id and state directory", other = Named(.0))]
+    #[error(
+        "a clone of this node is running with the same machine-id and state directory: {other}",
+        other = Named(.0)
+    )]
     Copy(Box<Entry>),
     /// A live node of another instance has the same address.
-    #[error("another node answers at the address {ip}: {other}", ip = .0.ip, other = Named(.0))]
+    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = Named(.0))]
     AddressConflict(Box<Entry>),
     /// These entries conflict, and there may be more. The caller must probe them and retry.
-    #[error("{} other entries stand in the way and were not asked yet whether they live", .0.len())]
+    #[error("{} conflicting registry entries have not been probed yet", .0.len())]
     NeedsProbe(Vec<Entry>),
 }
 

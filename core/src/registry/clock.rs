@@ -12,7 +12,7 @@ pub trait Clock: Send + Sync {
     fn boottime(&self) -> Duration;
     /// Returns the wall-clock time, for timestamps.
     fn now(&self) -> Timestamp;
-    /// Blocks for `span`.
+    /// Blocks for `duration`.
     fn sleep(&self, span: Duration);
 }
 
@@ -33,7 +33,7 @@ impl Clock for SystemClock {
         Timestamp::now()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the Clock that everybody else goes through")]
+    #[expect(clippy::disallowed_methods, reason = "all other code sleeps through this Clock")]
     fn sleep(&self, span: Duration) {
         std::thread::sleep(span);
     }

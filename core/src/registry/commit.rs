@@ -8,7 +8,7 @@ use super::lease::{Context, Lease};
 /// document.
 ///
 /// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
-/// good copy is replaced last. When restoring from the copy (`restored`), the document is therefore written first.
+/// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
 pub(super) fn put(
     cx: &Context<'_>,
     lease: &Lease<'_>,
@@ -58,7 +58,7 @@ fn published(cx: &Context<'_>, lease: &Lease<'_>, publish: &Publish<'_>) -> Resu
     loop {
         match cx.door.publish(publish) {
             Err(err) if may_pass(err.kind) && lease.in_time() => {
-                tracing::debug!(%err, "trying again");
+                tracing::debug!(%err, "failed to publish a staged file, retrying");
                 backoff.wait(cx.clock);
             }
             result => return result,

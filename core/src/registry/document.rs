@@ -16,7 +16,7 @@ pub struct Corrupt(pub String);
 impl Corrupt {
     /// Returns the error for a document file that is empty.
     pub(super) fn empty() -> Self {
-        Self("empty".to_owned())
+        Self("the file is empty".to_owned())
     }
 }
 
@@ -24,7 +24,7 @@ impl Corrupt {
 /// document that readers reject.
 pub(crate) fn fits(bytes: &[u8]) -> Result<(), Corrupt> {
     if bytes.len() as u64 > MAX_BYTES {
-        return Err(Corrupt(format!("too big: {} bytes, and {MAX_BYTES} are the most", bytes.len())));
+        return Err(Corrupt(format!("too large: {} bytes exceed the limit of {MAX_BYTES}", bytes.len())));
     }
     let (mut parts, mut in_text, mut is_escaped) = (0, false, false);
     for byte in bytes {
@@ -37,7 +37,7 @@ pub(crate) fn fits(bytes: &[u8]) -> Result<(), Corrupt> {
         }
     }
     if parts > MOST_PARTS {
-        return Err(Corrupt(format!("too big: {parts} values, and {MOST_PARTS} are the most")));
+        return Err(Corrupt(format!("too large: {parts} values exceed the limit of {MOST_PARTS}")));
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ pub trait Document: Clone {
     /// Returns the document that represents a missing file.
     fn empty() -> Self;
 
-    /// Returns the document with its revision advanced past that of `before`, which it replaces. Revisions identify the
+    /// Returns the document with its revision advanced past that of `previous`, which it replaces. Revisions identify the
     /// newer of two copies.
     #[must_use]
     fn counted(self, before: &Self) -> Self;
@@ -70,7 +70,7 @@ pub trait Document: Clone {
     /// # Errors
     /// Returns [`Corrupt`] if the intent is invalid or not completely written yet.
     fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, Corrupt> {
-        Err(Corrupt("such a document knows no intents".to_owned()))
+        Err(Corrupt("this document type does not support intents".to_owned()))
     }
 
     /// Returns whether the content suggests that another program has dropped keys that it does not know.
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(fits(list("1", MOST_PARTS).as_bytes()), Ok(()));
         assert!(fits(list("1", MOST_PARTS + 1).as_bytes()).is_err());
         assert_eq!(fits(list(r#""\\\",[{,,,""#, MOST_PARTS).as_bytes()), Ok(()));
-        assert!(fits(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too big: 3145728 bytes"));
+        assert!(fits(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too large: 3145728 bytes"));
     }
 
     #[test]

@@ -48,10 +48,10 @@ pub struct Publish<'a> {
 
 /// Storage operations that the registry needs, on a file system or over WebDAV.
 pub trait Door: Send + Sync {
-    /// Waits in the queue of updaters for at most `limits.queue_wait`.
+    /// Waits in the queue of updaters for at most `timeouts.queue_wait`.
     ///
     /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
-    /// immediately. While waiting, the backend calls `settled` on each poll and returns `None` once that is true.
+    /// immediately. While waiting, the backend calls `should_stop` on each poll and returns `None` once that is true.
     fn queue(
         &self,
         _clock: &dyn Clock,
@@ -185,7 +185,7 @@ pub trait Door: Send + Sync {
 
 /// A backend operation, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is the call of the same name")]
+#[expect(missing_docs, reason = "each variant names the backend method")]
 pub enum Op {
     Prove,
     Open,
@@ -205,16 +205,16 @@ pub enum Op {
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Prove => "rely on",
+            Self::Prove => "safely update",
             Self::Open => "open",
             Self::Read => "read",
             Self::WriteNew | Self::Stage => "write",
-            Self::Mkdir => "make the directory",
+            Self::Mkdir => "create directory",
             Self::MoveNew => "move",
-            Self::Rmdir => "remove the directory",
+            Self::Rmdir => "remove directory",
             Self::Remove => "remove",
             Self::List => "list",
-            Self::Modified => "look at",
+            Self::Modified => "stat",
             Self::Publish => "replace",
             Self::Sync => "sync",
         })

@@ -23,7 +23,7 @@ use super::limits::Limits;
 const LOCAL_PAUSE: Duration = Duration::from_millis(20);
 
 /// Tries to lock the file once. Returns `false` if it is already locked.
-#[expect(clippy::disallowed_methods, reason = "the one place where locks are taken")]
+#[expect(clippy::disallowed_methods, reason = "this is the only function that takes file locks")]
 fn try_lock(file: &File) -> io::Result<bool> {
     match fs2::FileExt::try_lock_exclusive(file) {
         Ok(()) => Ok(true),
@@ -38,7 +38,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
 fn sign(file: &mut File, label: &str) {
     let signed = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(label.as_bytes()));
     if let Err(err) = signed {
-        tracing::debug!(%err, "cannot write into a lock file who holds it");
+        tracing::debug!(%err, "failed to write the holder's name to a lock file");
     }
 }
 
@@ -76,7 +76,7 @@ impl Drop for Locked {
     fn drop(&mut self) {
         // Unlock explicitly, because a child that was just forked may still have the descriptor open.
         if let Err(err) = fs2::FileExt::unlock(&self.0) {
-            tracing::debug!(%err, "cannot unlock a lock file of the registry's queue");
+            tracing::debug!(%err, "failed to unlock a registry queue lock file");
         }
     }
 }
@@ -91,7 +91,7 @@ impl Queue {
 
     /// Waits for the head of the queue. `share` opens the lock file on the share.
     ///
-    /// Returns `None` on a timeout or error, while the queue is bypassed after one, or once `settled` returns true.
+    /// Returns `None` on a timeout or error, while the queue is bypassed after one, or once `should_stop` returns true.
     pub(super) fn stand(
         &self,
         share: impl FnOnce() -> io::Result<File>,
@@ -139,9 +139,9 @@ impl Queue {
             }
             Ok(Polled::Settled) => return None,
             Ok(Polled::Held(holder)) => {
-                tracing::warn!(holder, "the registry's queue was not had in time, going on without it");
+                tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
             }
-            Err(err) => tracing::warn!(%err, "the registry's queue cannot be used, going on without it"),
+            Err(err) => tracing::warn!(%err, "failed to lock the registry queue, bypassing it"),
         }
         let out_until = wait.clock.boottime() + limits.queue_out;
         *self.out_until.lock().unwrap_or_else(PoisonError::into_inner) = out_until;

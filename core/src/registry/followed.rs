@@ -53,10 +53,10 @@ impl Node {
 
     /// Validates an entry. The error describes the invalid field.
     fn of(entry: &Entry) -> Result<Self, String> {
-        let id = entry.id.parse().map_err(|_| "no id of a node")?;
+        let id = entry.id.parse().map_err(|_| "invalid node id")?;
         let port = |key: &str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>()) {
             None => Ok(default),
-            Some(port) => port.map(NonZeroU16::get).map_err(|_| format!("its {key} is no port")),
+            Some(port) => port.map(NonZeroU16::get).map_err(|_| format!("invalid {key}")),
         };
         let ports = Ports {
             cluster: port("cluster_port", CLUSTER_PORT)?,
@@ -65,7 +65,7 @@ impl Node {
             https: Some(entry.serves_https()),
         };
         let mut addresses = entry.addresses().into_iter();
-        let address = addresses.next().ok_or("its ip is no address")?;
+        let address = addresses.next().ok_or("invalid ip")?;
         Ok(Self { id, address, sends_from: addresses.collect(), ports })
     }
 }
@@ -134,7 +134,7 @@ impl Registry {
             match Node::of(&entry) {
                 Ok(other) if is_out(&other.id) => {}
                 Ok(other) if followed.others.len() < MOST_FOLLOWED - 1 => followed.others.push(other),
-                Ok(_) => followed.left_out.note(&entry, "one too many"),
+                Ok(_) => followed.left_out.note(&entry, "too many peers"),
                 Err(why) => followed.left_out.note(&entry, &why),
             }
         }
@@ -163,9 +163,10 @@ mod tests {
         assert_eq!((all.names().len(), all.left_out.count), (256, 0));
         let found = followed(&entries(4000).chain(mine()).collect::<Vec<_>>());
         assert_eq!((found.names().len(), found.left_out.count), (256, 3745));
-        assert!(found.names().contains("me"), "however late it stands");
+        assert!(found.names().contains("me"), "the node itself is included even when listed last");
         let told = found.left_out.to_string();
-        assert!(told.starts_with("n255 (one too many), n256") && told.ends_with(" and 3737 more"), "{told}");
+        assert!(told.starts_with("n255 (too many peers), n256"), "{told}");
+        assert!(told.ends_with(" and 3737 more"), "{told}");
     }
 
     #[test]
@@ -173,17 +174,17 @@ mod tests {
         for (entry, why) in [
             (
                 json!({"id": "a", "ip": "::1", "metadata": {"cluster_port": "0"}}),
-                "a (its cluster_port is no port)",
+                "a (invalid cluster_port)",
             ),
             (
                 json!({"id": "a", "ip": "::1", "metadata": {"monitor_port": "65536"}}),
-                "a (its monitor_port is no port)",
+                "a (invalid monitor_port)",
             ),
             (
                 json!({"id": "a", "ip": "::1", "metadata": {"health_port": "-1"}}),
-                "a (its health_port is no port)",
+                "a (invalid health_port)",
             ),
-            (json!({"id": "A\n", "ip": "::1"}), "A\\n (no id of a node)"),
+            (json!({"id": "A\n", "ip": "::1"}), "A\\n (invalid node id)"),
         ] {
             let found =
                 followed(&[entry, json!({"id": "b", "ip": "::1", "metadata": {"cluster_port": "6223"}})]);

@@ -46,7 +46,7 @@ pub struct FsDoor {
 }
 
 impl FsDoor {
-    /// Creates a backend for the open directory `dir`. `shown` is its path in messages.
+    /// Creates a backend for the open directory `dir`. `display_path` is its path in messages.
     ///
     /// `queue` is this machine's queue for the share, owned by the caller. Without it, updaters contend directly for
     /// the lease.
@@ -161,7 +161,7 @@ impl FsDoor {
             && gone
             && let Err(err) = rustix::fs::unlinkat(&self.dir, &old, AtFlags::empty())
         {
-            tracing::debug!(%err, old, "cannot remove the file that was replaced");
+            tracing::debug!(%err, path = old, "failed to remove the replaced file");
         }
         replaced
     }
@@ -180,14 +180,14 @@ impl FsDoor {
             let (user, group) = (Uid::from_raw(due.st_uid), Gid::from_raw(due.st_gid));
             let given = rustix::fs::chownat(&self.dir, staged, Some(user), Some(group), AtFlags::empty());
             if let Err(err) = given {
-                tracing::debug!(%err, target, "cannot keep the file's owner and group");
+                tracing::debug!(%err, target, "failed to preserve the file's owner and group");
             }
         }
         let mode = Mode::from(due.st_mode);
         if Mode::from(found.st_mode) != mode
             && let Err(err) = rustix::fs::chmodat(&self.dir, staged, mode, AtFlags::empty())
         {
-            tracing::debug!(%err, target, "cannot keep the file's mode");
+            tracing::debug!(%err, target, "failed to preserve the file's mode");
         }
         Ok(())
     }

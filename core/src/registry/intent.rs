@@ -36,7 +36,7 @@ impl Word {
     pub(super) fn leave(cx: &Context<'_>, files: &Files, intent: &str) -> Self {
         let name = format!("{INTENT}{}{}", new_nonce(), old_suffix(&files.file));
         if let Err(err) = cx.door.write_word(&name, intent.as_bytes()) {
-            tracing::debug!(%err, "cannot leave word of a change");
+            tracing::debug!(%err, "failed to write a group commit intent");
         }
         Self::Left(name)
     }
@@ -55,7 +55,7 @@ impl Word {
             && let Err(err) = door.remove(&name)
             && err.kind != Kind::NotFound
         {
-            tracing::debug!(%err, "cannot take back word of a change");
+            tracing::debug!(%err, "failed to withdraw a group commit intent");
         }
     }
 }
@@ -71,7 +71,7 @@ pub(super) struct Others<D> {
 }
 
 impl<D: Document> Others<D> {
-    /// Applies the pending intents to `found`, except for the holder's `own`.
+    /// Applies the pending intents to `current`, except for the holder's `own`.
     pub(super) fn of(lease: &Lease<'_>, cx: &Context<'_>, files: &Files, own: &Word, found: &D) -> Self {
         let suffix = old_suffix(&files.file);
         let is_theirs = |name: &String| {
@@ -108,7 +108,7 @@ impl<D: Document> Others<D> {
             if let Err(err) = door.remove(name)
                 && err.kind != Kind::NotFound
             {
-                tracing::debug!(%err, "cannot remove an intent that was carried out");
+                tracing::debug!(%err, "failed to remove an applied group commit intent");
             }
         }
     }

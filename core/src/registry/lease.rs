@@ -161,7 +161,7 @@ impl<'a> Lease<'a> {
                 Ok(()) => return,
                 Err(err) if tries == 3 => {
                     leave(self.nonce);
-                    return tracing::warn!(%err, "cannot release the registry's lease");
+                    return tracing::warn!(%err, "failed to release the registry lease");
                 }
                 Err(_) => backoff.wait(self.cx.clock),
             }
@@ -218,7 +218,7 @@ pub(super) fn take_away(door: &dyn Door, files: &[String]) -> Result<(), DoorErr
         // This may be a directory, because some WebDAV servers move a second lease into the first. It is already out of
         // the lease, so a failure is harmless.
         if let Err(err) = clear_any(door, &path) {
-            tracing::debug!(%err, "cannot remove what lay in a lease");
+            tracing::debug!(%err, "failed to remove a file of a broken registry lease");
         }
     }
     Ok(())

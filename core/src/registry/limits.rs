@@ -12,9 +12,9 @@ pub struct Limits {
     /// Time after acquiring the lease during which the holder may commit.
     pub hold: Duration,
     /// Time for which a lease or a corrupt file must stay unchanged before it counts as abandoned. Must be well above
-    /// `hold`.
+    /// `lease_hold`.
     pub stale: Duration,
-    /// Overall timeout of an update. Must be above `stale`.
+    /// Overall timeout of an update. Must be above `stale_after`.
     pub give_up: Duration,
     /// Time for which invalid content is treated as a possible torn read.
     pub torn: Duration,

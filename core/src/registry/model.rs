@@ -31,7 +31,7 @@ pub(super) const HTTPS: &str = "https";
 /// Metadata key for the engine version that the operator accepted for a downgrade.
 pub(super) const ENGINE_ACCEPTED: &str = "engine_accepted";
 /// Metadata key in which a clone of the node records its address.
-pub(super) const COPY_AT: &str = "copy_at";
+pub(super) const COPY_AT: &str = "clone_address";
 
 /// A registry whose structure has been validated.
 #[derive(Debug, Clone, PartialEq)]
@@ -177,7 +177,7 @@ impl Registry {
         if !list.is_array() {
             *list = Value::Array(Vec::new());
         }
-        list.as_array_mut().expect("a list since the line above")
+        list.as_array_mut().expect("the value was just replaced with a list")
     }
 
     /// Returns the forest's record, creating it if necessary.
@@ -213,7 +213,7 @@ pub(super) fn object_in<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a m
     if !slot.is_object() {
         *slot = Value::Object(Map::new());
     }
-    slot.as_object_mut().expect("an object since the line above")
+    slot.as_object_mut().expect("the value was just replaced with an object")
 }
 
 /// Formats an untrusted key for a message: truncated to the maximum id length, and escaped to stay on one line.
@@ -222,7 +222,7 @@ pub(super) fn shown(key: &str) -> String {
 }
 
 pub(super) fn wrong(place: &str, due: &str, found: &Value) -> Corrupt {
-    Corrupt(format!("{place} holds {} where {due} is due", kind(found)))
+    Corrupt(format!("{place} must be {due}, but is {}", kind(found)))
 }
 
 /// Validates the structure of the registry.

@@ -53,7 +53,7 @@ impl Owner {
         }
     }
 
-    /// Returns whether this owner has certainly exited, or was replaced by an exec of the running process `here`.
+    /// Returns whether this owner has certainly exited, or was replaced by an exec of the running process `current`.
     ///
     /// This can be determined only within the same boot and PID namespace. A process that cannot be inspected counts as
     /// alive.
@@ -113,7 +113,7 @@ mod tests {
         let me = Owner::current("test");
         let before = Owner { image: "0123456789abcdef".into(), ..me.clone() };
         assert!(before.is_gone(&me));
-        assert!(!Owner { image: String::new(), ..me.clone() }.is_gone(&me), "an unknown one");
+        assert!(!Owner { image: String::new(), ..me.clone() }.is_gone(&me), "an unknown image counts as alive");
     }
 
     #[test]

@@ -21,8 +21,8 @@ pub struct Snapshot<D> {
 /// Details of a missing document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file} {}", match (empty, copy) {
-    (true, _) => "is empty, and no good copy of it exists",
-    (false, true) => "does not exist, its last good copy is still there",
+    (true, _) => "is empty and has no last good copy",
+    (false, true) => "does not exist, but its last good copy does",
     (false, false) => "does not exist",
 })]
 pub struct Absent {
@@ -41,7 +41,7 @@ pub enum ReadError {
     #[error("{0}")]
     Missing(Absent),
     /// The file is invalid, and has been for too long to be a torn read.
-    #[error("{file} is corrupt, {}", if *copy { "its last good copy is still there" } else { "and no good copy of it exists" })]
+    #[error("{file} is corrupt {} last good copy", if *copy { "but has a" } else { "and has no" })]
     Corrupt {
         /// The file's full path or URL.
         file: String,
@@ -102,7 +102,7 @@ fn judged(read: Result<(Vec<u8>, Tag), DoorError>) -> Result<(Stands, Tag), Door
     match optional(read) {
         Ok(Some((bytes, tag))) => Ok((Stands::Bytes(bytes), tag)),
         Ok(None) => Ok((Stands::Nothing, Tag::default())),
-        Err(err) if err.kind == Kind::TooBig => unfit(format!("too big: {}", err.source)),
+        Err(err) if err.kind == Kind::TooBig => unfit(format!("too large: {}", err.source)),
         Err(err) if err.kind == Kind::NoFile => unfit(err.source.to_string()),
         Err(err) => Err(err),
     }
@@ -152,7 +152,7 @@ fn found<D: Document>(
         format::check(door, &files.file, bytes)?;
     }
     let what = match &stands {
-        Stands::Nothing => Corrupt("missing".to_owned()),
+        Stands::Nothing => Corrupt("the file is missing".to_owned()),
         Stands::Unfit(what) => Corrupt(what.clone()),
         Stands::Bytes(_) if stands.is_blank() => Corrupt::empty(),
         Stands::Bytes(bytes) => match D::parse(bytes) {
@@ -200,7 +200,7 @@ pub fn whole<D: Document>(door: &dyn Door, files: &Files, doc: &D) -> Result<Opt
 /// Reads the document.
 ///
 /// A torn read, a transient error, and a missing document that has a last good copy are retried for at most
-/// `limits.torn`. If both files are missing, a second read after a short delay must confirm it.
+/// `timeouts.torn_read`. If both files are missing, a second read after a short delay must confirm it.
 ///
 /// # Errors
 /// Returns [`ReadError`] if the document is missing, corrupt or unreadable.

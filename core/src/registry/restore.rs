@@ -42,7 +42,7 @@ impl Suspicion {
         }
     }
 
-    /// Waits without the lease until the content changes or has been unchanged for `patience`. Returns `false` if it
+    /// Waits without the lease until the content changes or has been unchanged for `timeout`. Returns `false` if it
     /// changed.
     pub(super) fn lasts(
         &self,
@@ -108,5 +108,5 @@ fn move_to_free_name(door: &dyn Door, staged: &str, name: &str) -> Result<String
             moved => return moved.map(|()| free),
         }
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the range is unbounded")
 }

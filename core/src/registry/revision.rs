@@ -1,7 +1,7 @@
 //! Document revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
 //! of different machines are not comparable. The module is pure.
 //!
-//! The key `revision` has the form `<line>.<count>`. The first part identifies the lineage, and differs for a document
+//! The key `revision` has the form `<lineage>.<count>`. The first part identifies the lineage, and differs for a document
 //! that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the loss.
 
 use serde_json::{Map, Value};
@@ -31,7 +31,7 @@ impl Revision {
     }
 }
 
-/// Increments the revision of `next`, which replaces `before`. A document restored from a newer copy keeps that copy's
+/// Increments the revision of `next`, which replaces `previous`. A document restored from a newer copy keeps that copy's
 /// revision.
 pub(crate) fn count_on(next: &mut Map<String, Value>, before: &Map<String, Value>) {
     let known = Revision::of(before);
@@ -75,6 +75,6 @@ mod tests {
         count_on(&mut copy, &first);
         assert_eq!(copy, after);
         let other = Revision { line: "other".to_owned(), count: 9 };
-        assert!(!one.is_before(&other) && !other.is_before(&two), "of another line nothing is known");
+        assert!(!one.is_before(&other) && !other.is_before(&two), "revisions of different lineages are not ordered");
     }
 }

@@ -66,7 +66,7 @@ mod tests {
                        203.0.113.9";
         assert_eq!(texts(&entry("fd00::1", hostile)), ["fd00::1", "203.0.113.9"]);
         assert_eq!(texts(&entry("FD00::1", " 2001:DB8::1 ,fd00::1")), ["fd00::1", "2001:db8::1"]);
-        assert_eq!(texts(&entry("garbage", "203.0.113.9")), [""; 0], "no node, no address");
+        assert_eq!(texts(&entry("garbage", "203.0.113.9")), [""; 0], "an entry with an invalid ip has no source addresses");
         let many: Vec<_> = (0..5000).map(|n| format!("fd00::{n:x}")).collect();
         assert_eq!(texts(&entry("fd00::1", &many.join(","))).len(), MOST_ADDRESSES);
     }

@@ -10,7 +10,7 @@ use super::revision::count_on;
 impl Document for Registry {
     fn parse(bytes: &[u8]) -> Result<Self, Corrupt> {
         fits(bytes)?;
-        let value = serde_json::from_slice(bytes).map_err(|err| Corrupt(format!("not JSON: {err}")))?;
+        let value = serde_json::from_slice(bytes).map_err(|err| Corrupt(format!("invalid JSON: {err}")))?;
         let Value::Object(root) = value else {
             return Err(wrong("the file", "an object", &value));
         };
@@ -46,7 +46,7 @@ impl Document for Registry {
     /// Applies a serialized registration ([`Claim`]). One that fails or needs probes is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, Corrupt> {
         let wanted: Claim =
-            serde_json::from_slice(intent).map_err(|err| Corrupt(format!("no claim: {err}")))?;
+            serde_json::from_slice(intent).map_err(|err| Corrupt(format!("invalid registration intent: {err}")))?;
         Ok(claim(self, &wanted).ok().and_then(|change| change.registry))
     }
 }

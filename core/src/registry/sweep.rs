@@ -15,7 +15,7 @@ const MOST_CLEARED: usize = 100;
 /// Maximum depth of recursive removal. A lease directory has only one level.
 const DEEPEST: usize = 4;
 
-/// Removes old leftovers. Runs under the lease, after a commit. `known` is a recent directory listing, if there is one.
+/// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is one.
 /// A failed removal is left to the next pass.
 pub(super) fn sweep(cx: &Context<'_>, known: Option<Vec<String>>) {
     let names = known.unwrap_or_else(|| cx.door.list("").unwrap_or_default());
@@ -23,7 +23,7 @@ pub(super) fn sweep(cx: &Context<'_>, known: Option<Vec<String>>) {
         |name: &&String| [PREPARED, GONE, NEW, OLD, INTENT].iter().any(|prefix| name.starts_with(prefix));
     for name in names.iter().filter(ours).take(MOST_CLEARED) {
         if let Err(err) = clear(cx, name) {
-            tracing::debug!(%err, name, "cannot clear away what a dead holder left behind");
+            tracing::debug!(%err, name, "failed to remove a leftover file of a dead lease holder");
         }
     }
 }
@@ -35,7 +35,7 @@ fn clear(cx: &Context<'_>, name: &str) -> Result<(), DoorError> {
     if !is_old(modified, cx) {
         return Ok(());
     }
-    tracing::info!(name, "clearing away what a dead holder left behind");
+    tracing::info!(name, "removing a leftover file of a dead lease holder");
     clear_any(cx.door, name)
 }
 

@@ -59,9 +59,9 @@ pub enum UpdateError<E: std::error::Error + 'static> {
     #[error(transparent)]
     Change(E),
     /// The update timed out waiting for the lease.
-    #[error("the registry's lease was not had in {} s; {}", .waited.as_secs(), match .holder {
-        Some(holder) => format!("it is held by {holder}"),
-        None => "others took it again and again".to_owned(),
+    #[error("timed out after {} s waiting for the registry lease ({})", .waited.as_secs(), match .holder {
+        Some(holder) => format!("held by {holder}"),
+        None => "repeatedly acquired by other processes".to_owned(),
     })]
     LeaseHeld {
         /// The holder, if known.
@@ -70,7 +70,7 @@ pub enum UpdateError<E: std::error::Error + 'static> {
         waited: Duration,
     },
     /// The update timed out, because it repeatedly lost the lease or read back another writer's content.
-    #[error("{0} could not be written: the lease was lost each time before the commit was done")]
+    #[error("timed out writing {0}: the registry lease was lost before each commit completed")]
     Lost(String),
     /// The document is missing and may not be created.
     #[error("{0}")]
@@ -84,7 +84,7 @@ pub enum UpdateError<E: std::error::Error + 'static> {
         source: Corrupt,
     },
     /// The document is corrupt and has no valid copy.
-    #[error("{file} is corrupt and no good copy of it exists")]
+    #[error("{file} is corrupt and has no last good copy")]
     NoCopy {
         /// The file's full path or URL.
         file: String,
@@ -115,8 +115,8 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
 /// Applies `change` to the document. `change` returns `None` if there is nothing to do, and may be called more than
 /// once.
 ///
-/// Blocks for at most about `limits.give_up`. If the document is corrupt, it may block for that long again plus
-/// `limits.stale`.
+/// Blocks for at most about `timeouts.overall`. If the document is corrupt, it may block for that long again plus
+/// `timeouts.stale_after`.
 ///
 /// # Errors
 /// Returns [`UpdateError`]. The change may or may not have been written.
@@ -131,8 +131,8 @@ pub fn update<D: Document, E: std::error::Error + 'static>(
     update_knowing(door, clock, owner, limits, options, None, change)
 }
 
-/// Updates the document for a caller that has a cached copy, `known`. Lost data is repaired from it along with the
-/// change. If neither the document nor the last good copy is valid, `known` replaces them.
+/// Updates the document for a caller that has a cached copy, `cached`. Lost data is repaired from it along with the
+/// change. If neither the document nor the last good copy is valid, `cached` replaces them.
 ///
 /// # Errors
 /// Fails like [`update`].
@@ -198,7 +198,7 @@ where
         loop {
             match self.attempt() {
                 Err(UpdateError::Door(err)) if err.passes() && !self.cx.late() => {
-                    tracing::debug!(%err, "starting over");
+                    tracing::debug!(%err, "registry update failed with a transient error, retrying");
                     backoff.wait(self.cx.clock);
                 }
                 Err(err) => return Err(err),
@@ -327,7 +327,7 @@ where
         Ok(names.iter().any(|name| name.starts_with(OLD) && name.ends_with(&suffix)))
     }
 
-    /// Waits until the corrupt content changes or has been unchanged for `patience`.
+    /// Waits until the corrupt content changes or has been unchanged for `timeout`.
     fn wait(&mut self, patience: Duration) -> Result<(), DoorError> {
         if let Some(suspicion) = &self.suspicion
             && !suspicion.lasts(&self.cx, &self.options.files, patience)?
@@ -345,8 +345,8 @@ where
         Ok(known.or(whole))
     }
 
-    /// Applies the pending intents and then the change to `found`, and commits the result. If there is a repaired
-    /// document (`whole`), it is used instead and is always written.
+    /// Applies the pending intents and then the change to `current`, and commits the result. If there is a repaired
+    /// document (`repaired`), it is used instead and is always written.
     fn apply(
         &mut self,
         lease: &Lease<'_>,
@@ -360,7 +360,7 @@ where
         let next = (self.change)(others.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
         let is_own = next.is_some() || whole.is_some();
         if whole.is_some() {
-            tracing::warn!(file = self.options.files.file, "putting back what was lost and a copy knows");
+            tracing::warn!(file = self.options.files.file, "restoring lost data from a copy");
         }
         let attempt = match next.or_else(|| others.doc.take()).or(whole) {
             None => Attempt::Done(Outcome::Unchanged),
@@ -397,7 +397,7 @@ where
                 Some(name)
             }
         };
-        tracing::warn!(file = files.file, ?quarantined, "putting the last good copy back");
+        tracing::warn!(file = files.file, ?quarantined, "restoring the last good copy");
         let restored = Some(Restored { quarantined });
         match (self.change)(good) {
             Ok(Some(next)) => Ok(self.commit(lease, &next.counted(good), &base, restored)?),

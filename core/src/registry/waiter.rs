@@ -23,7 +23,7 @@ impl From<DoorError> for TakeError {
     }
 }
 
-/// Waits for the lease and acquires it, breaking a stale one first. Calls `settled` on each poll that finds the lease
+/// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the lease
 /// held, and returns `None` once that is true.
 pub(super) fn take<'a>(
     cx: Context<'a>,
@@ -123,7 +123,7 @@ impl<'a> Waiter<'a> {
                 return Ok(None);
             }
             let holder = self.seen.as_ref().and_then(|seen| seen.holder.as_ref()).map(Holder::to_string);
-            tracing::warn!(holder, "taking a stale lease away");
+            tracing::warn!(holder, "breaking a stale registry lease");
         }
         // Break the lease. One without a nonce file has no holder, whatever else it contains.
         take_away(self.cx.door, &files)?;
@@ -153,7 +153,7 @@ impl<'a> Waiter<'a> {
                 Ok(Some((bytes, _))) => {
                     seen.holder = Some(Holder::read(&bytes));
                 }
-                Err(err) => tracing::debug!(%err, "cannot read who holds the lease"),
+                Err(err) => tracing::debug!(%err, "failed to read the holder of the registry lease"),
             }
         }
         let owner = seen.holder.as_ref().and_then(|holder| holder.owner.as_ref());

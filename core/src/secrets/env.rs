@@ -60,7 +60,7 @@ mod tests {
     fn variables_can_be_set_before_bootstrap_and_survive_it() {
         let planned = Secrets::empty().with_variables(&[set("A", "s3cret"), set("B", "b")]).unwrap();
         assert_eq!(planned.record(), None);
-        let founded = planned.found(&"n1".parse().unwrap(), "mark", Timestamp::UNIX_EPOCH).unwrap();
+        let founded = planned.found(&"n1".parse().unwrap(), "boot-1", Timestamp::UNIX_EPOCH).unwrap();
         let turned = founded.take_turn(&"n2".parse().unwrap(), None, &[]).unwrap();
         assert_eq!(turned.variable("A"), Some("s3cret".into()));
         assert_eq!(turned.with_variables(&[set("A", "s3cret")]), None);

@@ -59,7 +59,7 @@ impl Leaving {
         Ok(Self {
             node: word(value.get("node"), "leaving.node")?,
             since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),
-            stage: stage.ok_or_else(|| Corrupt("leaving.stage is no stage of leaving".to_owned()))?,
+            stage: stage.ok_or_else(|| Corrupt("leaving.stage must be moving, stopping or stopped".to_owned()))?,
             witness: match value.get("witness") {
                 None | Some(Value::Null) => None,
                 Some(duty) => Some(read_duty(duty)?),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     fn founded() -> Secrets {
-        Secrets::empty().found(&node("n1"), "mark", Timestamp::UNIX_EPOCH).unwrap()
+        Secrets::empty().found(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
     fn leaving(secrets: &Secrets) -> Option<Leaving> {
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(begun.advance_leaving(&two, Stage::Stopped), None);
         let stopping = begun.advance_leaving(&one, Stage::Stopping).unwrap();
         assert_eq!(stopping.advance_leaving(&one, Stage::Moving), None);
-        assert_eq!(stopping.stay(&one), None, "it was told to end");
+        assert_eq!(stopping.stay(&one), None, "too late to cancel: the engine is stopping");
         assert_eq!(leaving(&begun.stay(&one).unwrap()), None);
         let dead = stopping.forget(&one, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(leaving(&dead).unwrap().stage, Stage::Stopped);
@@ -190,13 +190,13 @@ mod tests {
     #[test]
     fn witness_of_a_leaving_node_is_reassigned_under_a_new_name() {
         let (one, two) = (node("n1"), node("n2"));
-        assert_eq!(founded().take_witness(&two), None, "nobody leaves");
+        assert_eq!(founded().take_witness(&two), None, "no node is leaving");
         let begun = founded().begin_leaving(&one, Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(begun.take_witness(&one), None, "not the one who leaves");
+        assert_eq!(begun.take_witness(&one), None, "the leaving node cannot take the witness");
         let taken = begun.take_witness(&two).unwrap();
         assert_eq!(taken.record().unwrap().witness.as_ref().unwrap().name, "w-n2-2");
         assert_eq!(leaving(&taken).unwrap().witness.unwrap().name, "w-n1-1");
-        assert_eq!(taken.take_witness(&node("n3")), None, "it is taken");
+        assert_eq!(taken.take_witness(&node("n3")), None, "the witness is already reassigned");
         assert_eq!(taken.discharge_left_witness("w-n2-2"), None);
         let gone = taken.discharge_left_witness("w-n1-1").unwrap();
         assert_eq!(leaving(&gone).unwrap().witness, None);

@@ -2,8 +2,8 @@
 //! provides the other vote in the first election.
 //!
 //! ```text
-//!   seeks a partner ── pair_with ──► the partner's turn ── end_turn ──► founded
-//!          └─────────── fall_back ─────────┴──► founder and witness, as in a small forest
+//!   needs a peer ── set_bootstrap_peer ──► peer holds a join slot ── release_join_slot ──► bootstrapped
+//!          └──────── fall_back_to_witness ────────┴──► founder and witness, as in a small forest
 //! ```
 //!
 //! Each transition happens under the lease, so there is only one second voter at a time and therefore only one meta
@@ -15,7 +15,7 @@ use super::{Record, Secrets, turns};
 use crate::id::NodeId;
 
 /// Set to `true` until the pair has elected a leader or the founder has started a witness.
-pub(super) const KEY: &str = "pairing";
+pub(super) const KEY: &str = "bootstrap_pair";
 
 /// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
 pub(super) fn read(text: &Map<String, Value>) -> bool {
@@ -56,7 +56,7 @@ impl Secrets {
         Self::of(text).ok()
     }
 
-    /// Makes the `founder` use a witness instead of the bootstrap peer `partner`, or instead of waiting for one.
+    /// Makes the `founder` use a witness instead of the bootstrap peer `peer`, or instead of waiting for one.
     /// Returns `None` if the peer has changed or the bootstrap has finished.
     #[must_use]
     pub fn fall_back(&self, founder: &NodeId, partner: Option<&str>) -> Option<Self> {
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(paired.pair_with(&node(3)), None);
         assert_eq!(paired.take_turn(&node(3), Some(14), &[]), None);
         assert_eq!(paired.take_witness(&node(1)), None);
-        assert_eq!(paired.fall_back(&node(1), None), None, "it came at the last moment");
+        assert_eq!(paired.fall_back(&node(1), None), None, "a bootstrap peer arrived in the meantime");
         assert_eq!(paired.fall_back(&node(1), Some("n2")).unwrap().record().unwrap().joining, []);
 
         let witnessed = seeking().fall_back(&node(1), None).unwrap();

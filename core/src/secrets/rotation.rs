@@ -3,7 +3,7 @@
 //! ```text
 //!   (none) ──begin──► offered ──► accepted ──► done ──begin──► offered, of the next epoch
 //!
-//!   stage      routes are taken by   routes are dialed by   user of $SYS
+//!   stage      accepts routes with   dials routes with      $SYS user
 //!   offered    old                   old and new            old
 //!   accepted   new                   old and new            new
 //!   done       new                   new                    new
@@ -157,7 +157,7 @@ impl Record {
 }
 
 impl Secrets {
-    /// Starts a rotation, which also replaces the CA if `authority` is given. Returns `None` if a rotation is in
+    /// Starts a rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
     /// progress, a node is leaving or joining, or the forest is not bootstrapped.
     #[must_use]
     pub fn begin_rotation(&self, authority: Option<&Authority>, now: Timestamp) -> Option<Self> {
@@ -176,7 +176,7 @@ impl Secrets {
                 "since": rfc3339(now),
                 "route": route.json(),
                 "sys": sys.json(),
-                "authority": authority.map(Authority::json),
+                "ca": authority.map(Authority::json),
             }),
         );
         Self::of(text).ok()
@@ -197,14 +197,14 @@ impl Secrets {
                 replace(&mut text, key, value);
             }
             if let Some(authority) = &rotation.authority {
-                text.insert("authority".to_owned(), authority.json());
+                text.insert("ca".to_owned(), authority.json());
             }
             text.insert("rotations".to_owned(), from.epoch.into());
         }
         let rotation = text.get_mut("rotation").and_then(Value::as_object_mut)?;
         rotation.insert("stage".to_owned(), stage.word().into());
         if stage == Stage::Done {
-            rotation.retain(|key, _| !["route", "sys", "authority"].contains(&key.as_str()));
+            rotation.retain(|key, _| !["route", "sys", "ca"].contains(&key.as_str()));
         }
         Self::of(text).ok()
     }
@@ -222,7 +222,7 @@ fn replace(text: &mut Map<String, Value>, key: &str, credentials: &Credentials) 
 pub(super) fn read(text: &Map<String, Value>) -> Result<(u64, Option<Rotation>, bool), Corrupt> {
     let number = |value: Option<&Value>, place: &str| match value {
         None | Some(Value::Null) => Ok(0),
-        Some(value) => value.as_u64().ok_or_else(|| Corrupt(format!("{place} is not a whole number"))),
+        Some(value) => value.as_u64().ok_or_else(|| Corrupt(format!("{place} must be a non-negative integer"))),
     };
     let rotations = number(text.get("rotations"), "rotations")?;
     let value = match text.get("rotation") {
@@ -231,7 +231,7 @@ pub(super) fn read(text: &Map<String, Value>) -> Result<(u64, Option<Rotation>, 
     };
     let stage = value.get("stage").and_then(Value::as_str);
     let stage = Stage::ALL.into_iter().find(|known| Some(known.word()) == stage);
-    let stage = stage.ok_or_else(|| Corrupt("rotation.stage is no stage of a rotation".to_owned()))?;
+    let stage = stage.ok_or_else(|| Corrupt("rotation.stage must be offered, accepted or done".to_owned()))?;
     if stage == Stage::Done {
         return Ok((rotations, None, true));
     }
@@ -240,7 +240,7 @@ pub(super) fn read(text: &Map<String, Value>) -> Result<(u64, Option<Rotation>, 
         progress: Progress { epoch, stage },
         route: credentials(value.get("route"), "rotation.route")?,
         sys: credentials(value.get("sys"), "rotation.sys")?,
-        authority: read_authority(value.get("authority"), "rotation.authority")?,
+        authority: read_authority(value.get("ca"), "rotation.ca")?,
     };
     Ok((rotations, Some(rotation), true))
 }

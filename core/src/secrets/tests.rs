@@ -7,7 +7,7 @@ fn node(id: &str) -> NodeId {
 }
 
 fn founded() -> Secrets {
-    Secrets::empty().found(&node("n1"), "mark", Timestamp::UNIX_EPOCH).unwrap()
+    Secrets::empty().found(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
 fn json(secrets: &Secrets) -> Value {
@@ -18,7 +18,7 @@ fn json(secrets: &Secrets) -> Value {
 fn bootstrap_is_recorded_once_and_round_trips() {
     let secrets = founded();
     let record = secrets.record().unwrap();
-    assert_eq!((record.founder.as_str(), record.founding.as_str()), ("n1", "mark"));
+    assert_eq!((record.founder.as_str(), record.founding.as_str()), ("n1", "boot-1"));
     let duty = Duty { node: "n1".into(), name: "w-n1-1".into(), epoch: 1, retiring: false };
     assert_eq!(record.witness, Some(duty));
     assert_eq!(record.route.password.expose().len(), crate::secret::CHARACTERS);
@@ -37,8 +37,8 @@ fn document_without_a_founder_is_not_bootstrapped() {
 #[test]
 fn witness_names_are_never_reused() {
     let first = founded();
-    assert_eq!(first.take_witness(&node("n2")), None, "somebody has it");
-    assert_eq!(first.discharge_witness("w-n1-2"), None, "another's name");
+    assert_eq!(first.take_witness(&node("n2")), None, "the witness is already assigned");
+    assert_eq!(first.discharge_witness("w-n1-2"), None, "not the assigned witness");
     let none = first.discharge_witness("w-n1-1").unwrap();
     assert_eq!(none.record().unwrap().witness, None);
     let second = none.take_witness(&node("n1")).unwrap();
@@ -53,12 +53,12 @@ fn repair_restores_a_missing_ca_and_changes_nothing_else() {
     let authority = Authority::generate(&"grove".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let copy = founded().certified_by(&authority).unwrap();
     let mut text = json(&copy);
-    text.as_object_mut().unwrap().remove("authority");
-    text["of_a_newer_program"] = 1.into();
+    text.as_object_mut().unwrap().remove("ca");
+    text["unknown_key"] = 1.into();
     let lost = Secrets::parse(text.to_string().as_bytes()).unwrap();
     let back = lost.recalled(&copy).unwrap();
     assert_eq!(back.record().unwrap().authority, Some(authority));
-    assert_eq!(json(&back)["of_a_newer_program"], 1);
+    assert_eq!(json(&back)["unknown_key"], 1);
     assert_eq!(back.recalled(&copy), None);
     assert_eq!(copy.recalled(&lost), None);
 }
@@ -82,7 +82,7 @@ fn debug_and_errors_hide_passwords() {
 
 #[test]
 fn record_with_a_missing_required_key_is_corrupt() {
-    for key in ["founding", "route", "sys"] {
+    for key in ["bootstrap_id", "route", "sys"] {
         let mut text = json(&founded());
         text.as_object_mut().unwrap().remove(key);
         let err = Secrets::parse(text.to_string().as_bytes()).unwrap_err();

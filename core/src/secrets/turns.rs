@@ -11,8 +11,8 @@ use super::{Secrets, pairing, word};
 use crate::id::NodeId;
 use crate::registry::Corrupt;
 
-/// The key of the join slots: a list of `{"node", "expects"}`, oldest first.
-const KEY: &str = "joining";
+/// The key of the join slots: a list of `{"node", "expected_voters"}`, oldest first.
+const KEY: &str = "join_slots";
 
 /// A join slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,26 +36,26 @@ pub(super) fn read(text: &Map<String, Value>) -> Result<Vec<Turn>, Corrupt> {
     let slots = match text.get(KEY) {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(slots)) => slots,
-        Some(_) => return Err(Corrupt(format!("{KEY} is not a list"))),
+        Some(_) => return Err(Corrupt(format!("{KEY} must be a list"))),
     };
     let read_slot = |slot: &Value| {
-        let node = word(slot.get("node"), "joining.node")?;
-        let expects = slot.get("expects").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
+        let node = word(slot.get("node"), "join_slots.node")?;
+        let expects = slot.get("expected_voters").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
         Ok(Turn { node, expects })
     };
     slots.iter().map(read_slot).collect()
 }
 
-/// Replaces the join slots in `text`. Also ends the paired bootstrap, so no later slot holder counts as the bootstrap
+/// Replaces the join slots in `json`. Also ends the paired bootstrap, so no later slot holder counts as the bootstrap
 /// peer.
 pub(super) fn write(text: &mut Map<String, Value>, turns: &[Turn]) {
     text.shift_remove(pairing::KEY);
-    let slots = turns.iter().map(|turn| json!({"node": turn.node, "expects": turn.expects}));
+    let slots = turns.iter().map(|turn| json!({"node": turn.node, "expected_voters": turn.expects}));
     text.insert(KEY.to_owned(), slots.collect());
 }
 
 impl Secrets {
-    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expects` is the expected number of voters,
+    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expected_voters` is the expected number of voters,
     /// or `None` for an exclusive slot.
     ///
     /// Returns `None` if the node already has a slot or must wait for other joining nodes.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn founded() -> Secrets {
-        Secrets::empty().found(&node("n1"), "mark", Timestamp::UNIX_EPOCH).unwrap()
+        Secrets::empty().found(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
     fn at_it(secrets: &Secrets) -> Vec<&str> {
@@ -115,8 +115,8 @@ mod tests {
         let (n2, n3) = (node("n2"), node("n3"));
         let first = founded().take_turn(&n2, None, &[]).unwrap();
         assert_eq!(Secrets::parse(first.render().as_bytes()), Ok(first.clone()));
-        assert_eq!(first.take_turn(&n3, Some(100), &[]), None, "another was quicker");
-        assert_eq!(first.take_turn(&n2, None, &[]), None, "it has it");
+        assert_eq!(first.take_turn(&n3, Some(100), &[]), None, "another node holds an exclusive slot");
+        assert_eq!(first.take_turn(&n2, None, &[]), None, "the node already has a slot");
         assert_eq!(first.end_turn(&n3), None);
         let stolen = first.take_turn(&n3, None, &["n2".to_owned()]).unwrap();
         assert_eq!(at_it(&stolen), ["n3"]);
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(second.take_turn(&node("n4"), None, &[]), None);
         let third = second.take_turn(&node("n4"), Some(6), &[]).unwrap();
         assert_eq!(at_it(&third), ["n3", "n2", "n4"]);
-        assert_eq!(third.take_turn(&node("n5"), Some(100), &[]), None, "four of six make a group");
+        assert_eq!(third.take_turn(&node("n5"), Some(100), &[]), None, "four of six voters could form a separate meta group");
         let left = third.end_turn(&node("n3")).unwrap();
         let read = Secrets::parse(left.render().as_bytes()).unwrap();
         assert_eq!(read, left);

@@ -50,7 +50,7 @@ impl FromStr for UserName {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let fits = (1..=LONGEST_NAME).contains(&text.len()) && text.bytes().all(is_plain);
         fits.then(|| Self(text.to_owned()))
-            .ok_or(Malformed("a user's name is made of up to 64 letters, digits, - and _"))
+            .ok_or(Malformed("a user name must be 1 to 64 letters, digits, - and _"))
     }
 }
 
@@ -64,7 +64,8 @@ impl FromStr for Subject {
         let fits = text.len() <= LONGEST_SUBJECT && words.iter().all(|word| is_word(word));
         let ends = words.iter().position(|word| *word == ">").is_none_or(|at| at + 1 == words.len());
         (fits && ends).then(|| Self(text.to_owned())).ok_or(Malformed(
-            "a subject is words between dots, like orders.new, orders.* for any word, or orders.> for all that follow",
+            "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a final > \
+             matches the rest",
         ))
     }
 }
@@ -107,7 +108,7 @@ impl FromStr for PublicKey {
     /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
     fn from_str(text: &str) -> Result<Self, Malformed> {
         let fits = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
-        fits.then(|| Self(text.to_owned())).ok_or(Malformed("no public nkey of a user"))
+        fits.then(|| Self(text.to_owned())).ok_or(Malformed("not a valid public user nkey"))
     }
 }
 
@@ -321,7 +322,7 @@ fn object(value: &mut Value) -> &mut Map<String, Value> {
     }
     match value {
         Value::Object(object) => object,
-        _ => unreachable!("it was just made one"),
+        _ => unreachable!("the value was just replaced with an object"),
     }
 }
 
@@ -405,7 +406,7 @@ mod tests {
         };
         let good = json!({"nkey": NKEY});
         assert_eq!(users(json!({"app": good})).users, [user("app", &[])]);
-        assert_eq!(users(json!({"app": good})).from, Some(Vec::new()), "from nowhere");
+        assert_eq!(users(json!({"app": good})).from, Some(Vec::new()), "an invalid list allows no source");
         for wrong in [
             json!({"a b": good}),
             json!({"app": {"nkey": "SU"}}),

@@ -48,7 +48,7 @@ pub struct Problem {
     pub key: String,
     /// The description, as a lowercase sentence fragment.
     pub what: String,
-    /// The suggested fix, or empty if `what` already includes it.
+    /// The suggested fix, or empty if `message` already includes it.
     pub remedy: String,
 }
 

@@ -29,11 +29,11 @@ pub fn load(path: &Path) -> Result<String, ConfigError> {
     load_if(path, |_| Ok(()))
 }
 
-/// Reads the file at `path` if `look` accepts its metadata. `look` rejects the file by returning a problem and a
+/// Reads the file at `path` if `check` accepts its metadata. `check` rejects the file by returning a problem and a
 /// remedy. The metadata comes from the open file, so replacing the path cannot bypass the check.
 ///
 /// # Errors
-/// Fails like [`load`], and if `look` rejects the file.
+/// Fails like [`load`], and if `check` rejects the file.
 pub fn load_if(
     path: &Path,
     look: impl FnOnce(&Metadata) -> Result<(), (String, &'static str)>,
@@ -43,7 +43,7 @@ pub fn load_if(
     look(&meta).map_err(|(what, remedy)| ConfigError::unreadable(path, what, remedy))?;
     let bytes = read(&file).map_err(|err| unreadable(path, &err))?;
     if bytes.len() as u64 > MAX_FILE {
-        return Err(ConfigError::unreadable(path, "is larger than 1 MiB", "name a settings file"));
+        return Err(ConfigError::unreadable(path, "is larger than 1 MiB", "check that this is the right configuration file"));
     }
     String::from_utf8(bytes).map_err(|err| {
         let valid = err.utf8_error().valid_up_to();
@@ -70,8 +70,8 @@ fn read(file: &File) -> io::Result<Vec<u8>> {
 fn unreadable(path: &Path, err: &io::Error) -> ConfigError {
     let remedy = match err.kind() {
         io::ErrorKind::PermissionDenied => "run with sudo",
-        io::ErrorKind::NotFound => "write it, or name another with --config",
-        io::ErrorKind::IsADirectory => "name the file in it with --config",
+        io::ErrorKind::NotFound => "create it, or pass another file with --config",
+        io::ErrorKind::IsADirectory => "pass a file, not a directory, to --config",
         _ => "check the file and its disk",
     };
     ConfigError::unreadable(path, format!("cannot be read: {err}"), remedy)
@@ -82,7 +82,7 @@ fn not_utf8(valid: &[u8]) -> Problem {
     let text = String::from_utf8_lossy(valid);
     let line = text.rsplit('\n').next().unwrap_or_default();
     let at = Place { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
-    Problem::of_the_file(at, "not UTF-8 text", "save the file as UTF-8")
+    Problem::of_the_file(at, "invalid UTF-8", "save the file as UTF-8")
 }
 
 #[cfg(test)]

@@ -133,24 +133,24 @@ fn problem(err: &Error, source: &str) -> Problem {
     let (what, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
             let mut problem =
-                Problem::of_the_file(at, "this key stands here a second time", "keep one of them");
+                Problem::of_the_file(at, "duplicate key", "remove one of them");
             let stands_here = |key: &String| is_word(key) && line(source, at).contains(key.as_str());
             problem.key = key.clone().filter(stands_here).unwrap_or_default();
             return problem;
         }
         Error::ExternalMessage { msg, .. } => (
-            format!("not YAML: {}", msg.replace('\n', " ")),
-            "check the indentation, the quotes and the brackets here and in the line before",
+            format!("invalid YAML: {}", msg.replace('\n', " ")),
+            "check the indentation, quotes and brackets on this line and the previous one",
         ),
         Error::Budget { breach: BudgetBreach::Anchors { .. } | BudgetBreach::Aliases { .. }, .. }
         | Error::UnknownAnchor { .. } => (
-            "anchors (&) and aliases (*) are not read here".to_owned(),
+            "anchors (&) and aliases (*) are not supported".to_owned(),
             "write the value out, or put it in quotes",
         ),
-        Error::MultipleDocuments { .. } => ("a second YAML document begins".to_owned(), "keep one"),
+        Error::MultipleDocuments { .. } => ("multiple YAML documents".to_owned(), "keep only one"),
         _ => (
-            "not YAML that is understood here".to_owned(),
-            "write `key: value` lines, with plain words for keys",
+            "unsupported YAML syntax".to_owned(),
+            "use `key: value` lines with plain keys",
         ),
     };
     Problem::of_the_file(at, what, remedy)

@@ -52,7 +52,7 @@ pub struct Field<'a> {
 }
 
 impl<'a> Table<'a> {
-    /// Returns the file's top-level mapping. `vocabulary` defines its keys and those of all nested mappings.
+    /// Returns the file's top-level mapping. `schema` defines its keys and those of all nested mappings.
     ///
     /// # Errors
     /// Returns [`Problem`] if the top level is not a mapping or has an unknown key.
@@ -129,7 +129,7 @@ impl<'a> Table<'a> {
             what: "missing".to_owned(),
             remedy: match self.path.as_str() {
                 "" => format!("add a line `{key}: {example}` at the top level"),
-                path => format!("add `{key}: {example}` below `{path}`"),
+                path => format!("add `{key}: {example}` under `{path}`"),
             },
         })
     }
@@ -148,8 +148,8 @@ impl<'a> Field<'a> {
     pub fn text(&self) -> Result<&'a str, Problem> {
         match &self.node.kind {
             Kind::Text(text) if !text.is_empty() => Ok(text),
-            Kind::Text(_) => Err(self.problem("is empty", "give it a value, or leave the key out")),
-            _ => Err(self.wrong_kind("one value")),
+            Kind::Text(_) => Err(self.problem("is empty", "set a value, or remove the key")),
+            _ => Err(self.wrong_kind("a single value")),
         }
     }
 
@@ -183,7 +183,7 @@ impl<'a> Field<'a> {
     /// Returns [`Problem`] if the value is not a list.
     pub fn list(&self) -> Result<Vec<Self>, Problem> {
         let Kind::List(items) = &self.node.kind else {
-            return Err(self.wrong_kind("a list, [a, b]"));
+            return Err(self.wrong_kind("a list such as [a, b]"));
         };
         let item = |node: &'a Node| Self { vocabulary: self.vocabulary, path: self.path.clone(), node };
         Ok(items.iter().map(item).collect())
@@ -195,7 +195,7 @@ impl<'a> Field<'a> {
     /// Returns [`Problem`] if the value is not a mapping.
     pub fn pairs(&self) -> Result<Vec<(&'a str, Self)>, Problem> {
         let Kind::Map(entries) = &self.node.kind else {
-            return Err(self.wrong_kind("a mapping, `NAME: value` lines"));
+            return Err(self.wrong_kind("a mapping of `NAME: value` lines"));
         };
         let value = |(key, node): &'a (Key, Node)| {
             // Put only valid variable names in error messages. Anything else may be a misplaced secret, such as an API
@@ -212,7 +212,7 @@ impl<'a> Field<'a> {
     /// Returns [`Problem`] if the value is not a mapping or has an unknown key.
     pub fn table(self) -> Result<Table<'a>, Problem> {
         let Kind::Map(entries) = &self.node.kind else {
-            return Err(self.wrong_kind("a mapping, `key: value` lines"));
+            return Err(self.wrong_kind("a mapping of `key: value` lines"));
         };
         let known = self.vocabulary.keys(&self.path).unwrap_or_default();
         match entries.iter().find(|(key, _)| !known.contains(&key.name.as_str())) {
@@ -224,9 +224,9 @@ impl<'a> Field<'a> {
     fn wrong_kind(&self, wanted: &str) -> Problem {
         let found = match &self.node.kind {
             Kind::Empty if self.path.is_empty() => {
-                return self.problem("the file holds no settings", self.vocabulary.nothing);
+                return self.problem("the file contains no settings", self.vocabulary.nothing);
             }
-            Kind::Empty => return self.problem("has no value", "give it one, or leave the key out"),
+            Kind::Empty => return self.problem("has no value", "set one, or remove the key"),
             Kind::Unplain => {
                 return self.problem(
                     "is not plain text on one line",
@@ -238,7 +238,7 @@ impl<'a> Field<'a> {
             Kind::Map(_) => "a mapping",
         };
         let subject = if self.path.is_empty() { "the file " } else { "" };
-        self.problem(format!("{subject}is {found}"), format!("it has to be {wanted}"))
+        self.problem(format!("{subject}is {found}"), format!("expected {wanted}"))
     }
 }
 
@@ -254,8 +254,8 @@ fn unknown(vocabulary: &Vocabulary, path: &str, key: &Key) -> Problem {
     if !raw::is_word(&key.name) {
         return Problem::of_the_file(
             key.at,
-            "a key that is not a plain word",
-            format!("known here: {}", known.join(", ")),
+            "invalid key",
+            format!("valid keys: {}", known.join(", ")),
         );
     }
     Problem {
@@ -276,7 +276,7 @@ fn remedy(vocabulary: &Vocabulary, path: &str, key: &str, known: &[&str]) -> Str
     let elsewhere = vocabulary.tables.iter().find(|(table, keys)| *table != path && keys.contains(&key));
     match elsewhere {
         Some(("", _)) => format!("`{key}` belongs at the top level"),
-        Some((table, _)) => format!("`{key}` belongs below `{table}`"),
-        None => format!("known here: {}", known.join(", ")),
+        Some((table, _)) => format!("`{key}` belongs under `{table}`"),
+        None => format!("valid keys: {}", known.join(", ")),
     }
 }

@@ -23,7 +23,7 @@ pub(crate) trait Bench: Sync {
     fn other(&self) -> Box<dyn Door> {
         self.door()
     }
-    /// Returns a client that injects `fault` at call number `at`, and calls `watch` after each call.
+    /// Returns a client that injects `fault` at call number `fault_at`, and calls `after_call` after each call.
     fn faulty<'a>(&'a self, at: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
         Box::new(FaultyDoor::new(self.door(), at, fault, watch))
     }
@@ -39,7 +39,7 @@ pub(crate) trait Bench: Sync {
     }
 
     fn registry(&self) -> Registry {
-        Registry::parse(&self.get("registry.json").expect("a registry")).expect("that parses")
+        Registry::parse(&self.get("registry.json").expect("registry.json exists")).expect("the registry parses")
     }
 
     /// Returns the sorted names in the directory, except for the registry, its last good copy and the queue's lock
@@ -128,7 +128,7 @@ pub(crate) fn mark(
         let wanted = claimed(&grove(), name, clock.now());
         let options = UpdateOptions { intent: Some(wanted.intent()), ..creating() };
         return update(door, clock, owner, limits, &options, |registry: &Registry| {
-            Ok(claim(registry, &wanted).expect("nobody else has it").registry)
+            Ok(claim(registry, &wanted).expect("no other node conflicts").registry)
         });
     }
     update(door, clock, owner, limits, &creating(), |registry: &Registry| {

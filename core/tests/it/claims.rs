@@ -41,10 +41,10 @@ fn ids(registry: &Registry) -> Vec<String> {
     registry.entries(&grove()).into_iter().map(|entry| entry.id).collect()
 }
 
-/// Registers `n1` after recording `answered` as the probe result of every conflicting entry.
+/// Registers `n1` after recording `responded` as the probe result of every conflicting entry.
 fn probed(registry: &Registry, answered: bool) -> Result<forest_core::registry::Change, ClaimError> {
     let Err(ClaimError::NeedsProbe(entries)) = claim(registry, &n1()) else {
-        panic!("somebody must be asked first");
+        panic!("expected conflicting entries to probe");
     };
     let mut asked = n1();
     entries.iter().for_each(|entry| asked.probes.note(entry, answered));
@@ -103,7 +103,7 @@ fn source_addresses_are_recorded_sorted_and_removed_when_gone() {
     assert_eq!(change.entry["metadata"], told);
     let known = change.registry.unwrap();
     wandering.sends_from.reverse();
-    assert_eq!(claim(&known, &wandering).unwrap().registry, None, "another order is no change");
+    assert_eq!(claim(&known, &wandering).unwrap().registry, None, "a different order is not a change");
     assert_eq!(claim(&known, &n1()).unwrap().entry["metadata"], json!({"instance": "me"}));
 }
 
@@ -151,7 +151,7 @@ fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
     assert_eq!(probed(&found, false).unwrap().action, Action::Update);
     let err = probed(&found, true).unwrap_err();
     assert_eq!(err.reason().code(), "id_conflict");
-    assert_eq!(err.to_string(), "another node answers under the id n1: n1 at fd00::7, instance other");
+    assert_eq!(err.to_string(), "node id n1 is in use by another running node: n1 at fd00::7, instance other");
 }
 
 #[test]
@@ -161,11 +161,11 @@ fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
     let first = claim(&Registry::empty(), &original).unwrap().registry.unwrap();
     let asked = |registry: &Registry, claimant: &Claim, answered: bool| {
         let Err(ClaimError::NeedsProbe(entries)) = claim(registry, claimant) else {
-            panic!("the other must be asked first");
+            panic!("expected the other machine to need a probe");
         };
-        let mut asked = claimant.clone();
-        entries.iter().for_each(|entry| asked.probes.note(entry, answered));
-        claim(registry, &asked)
+        let mut with_probes = claimant.clone();
+        entries.iter().for_each(|entry| with_probes.probes.note(entry, answered));
+        claim(registry, &with_probes)
     };
     let err = asked(&first, &copy, true).unwrap_err();
     assert!(err.reason().code() == "id_conflict" && err.to_string().contains("n1 at fd00::1,"), "{err}");
@@ -196,7 +196,7 @@ fn same_address_with_another_id_is_replaced_only_if_unreachable() {
     assert_eq!(err.reason().code(), "address_conflict");
     assert_eq!(
         err.to_string(),
-        "another node answers at the address FD00:0::1: b at FD00:0::1, instance other"
+        "address FD00:0::1 is in use by another running node: b at FD00:0::1, instance other"
     );
 }
 
@@ -230,9 +230,9 @@ fn tombstone_prevents_registration() {
     );
     let buried = bury(&found.unwrap(), &grove(), &node, now()).unwrap();
     assert_eq!(buried.forest(&grove()).unwrap()["size"], "small");
-    assert_eq!(bury(&buried, &grove(), &node, Timestamp::now()), None, "the first time stands");
+    assert_eq!(bury(&buried, &grove(), &node, Timestamp::now()), None, "the original removal time is kept");
     let err = claim(&buried, &n1()).unwrap_err();
-    assert_eq!(err.to_string(), format!("node n1 was removed from forest grove on purpose, {NOW}"));
+    assert_eq!(err.to_string(), format!("node n1 was deliberately removed from forest grove at {NOW}"));
     let removed = remove_entry(&buried, &grove(), &node, now()).unwrap();
     assert_eq!(ids(&removed), [""; 0]);
     assert_eq!(remove_entry(&removed, &grove(), &node, now()), None);
@@ -296,7 +296,7 @@ fn registries() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Renders the registry without the data that agents own, and without entries that are not in `old`. Updates must not
+/// Renders the registry without the data that agents own, and without entries that are not in `original_ids`. Updates must not
 /// change a byte of the result.
 fn of_others(registry: &Registry, old: &[String]) -> String {
     let mut root: Value = serde_json::from_str(&registry.render()).unwrap();

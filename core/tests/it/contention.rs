@@ -29,11 +29,11 @@ fn contend(bench: &Plain, queued: bool, updates: usize) {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
                 match bench.get("registry.json") {
-                    Some(bytes) => drop(Registry::parse(&bytes).expect("a torn read")),
+                    Some(bytes) => drop(Registry::parse(&bytes).expect("a reader never sees a torn file")),
                     None => assert!(bench.1, "the file was missing for a moment"),
                 }
                 read::<Registry>(&bench.queued(None), &SystemClock, &limits, &Files::default())
-                    .expect("a registry");
+                    .expect("the registry is readable");
                 reads.fetch_add(1, Ordering::SeqCst);
             }
         });
@@ -56,7 +56,7 @@ fn contend(bench: &Plain, queued: bool, updates: usize) {
     let registry = bench.registry();
     let all = (0..THREADS).flat_map(|thread| (0..updates).map(move |update| format!("n{thread}-{update}")));
     let lost: Vec<String> = all.filter(|name| !marked(&registry, name)).collect();
-    assert!(lost.is_empty(), "lost: {lost:?}");
+    assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(reads.load(Ordering::SeqCst) > 0);
     assert_eq!(bench.leftovers(), [""; 0]);
 }

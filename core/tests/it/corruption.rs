@@ -49,7 +49,7 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
             let name = format!("r{round}-t{thread}");
             match mark(&*bench.door(), &SystemClock, &Owner::current(&name), &limits, &name).unwrap() {
                 Outcome::Committed { restored } => usize::from(restored.is_some()),
-                Outcome::Unchanged => panic!("{name} was not there before"),
+                Outcome::Unchanged => panic!("the update for {name} must change the registry"),
             }
         };
         let one = &one;
@@ -164,7 +164,7 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     file.set_len(MAX_BYTES + 1).unwrap();
     let err = read::<Registry>(&*bench.door(), &clock, &limits, &Files::default()).unwrap_err();
     let ReadError::Corrupt { what, copy: true, .. } = err else { panic!("{err}") };
-    assert_eq!(what.to_string(), "too big: 2097153 bytes, and 2097152 are the most");
+    assert_eq!(what.to_string(), "too large: 2097153 bytes exceed the limit of 2097152");
 
     let before = clock.boottime();
     mark(&*bench.door(), &clock, &elsewhere("a"), &limits, "a").unwrap();
@@ -212,7 +212,7 @@ fn non_regular_file_is_quarantined_and_the_registry_restored() {
         }
         let err = read::<Registry>(&*bench.door(), &clock, &limits, &Files::default()).unwrap_err();
         let ReadError::Corrupt { what: told, copy: true, .. } = err else { panic!("{err}") };
-        assert_eq!(told.to_string(), format!("{what} stands there, and no regular file"));
+        assert_eq!(told.to_string(), format!("expected a regular file, found {what}"));
 
         let before = clock.boottime();
         mark(&*bench.door(), &clock, &elsewhere("a"), &limits, "a").unwrap();
@@ -239,7 +239,7 @@ fn non_regular_file_does_not_block_writing_the_last_good_copy() {
         assert_eq!(bench.get(".registry.last-good.json"), bench.get("registry.json"));
         clock.advance(later(&limits));
         mark(&*bench.door(), &clock, &elsewhere("b"), &limits, "b").unwrap();
-        assert_eq!(bench.leftovers(), [""; 0], "it is swept");
+        assert_eq!(bench.leftovers(), [""; 0], "leftovers are cleaned up");
     }
 }
 
@@ -267,7 +267,7 @@ fn empty_file_without_a_copy_is_reported_as_empty() {
     let bench = Plain::new();
     bench.put("registry.json", b" \n");
     let told =
-        format!("{} is empty, and no good copy of it exists", bench.dir().join("registry.json").display());
+        format!("{} is empty and has no last good copy", bench.dir().join("registry.json").display());
     let options = UpdateOptions::default();
     let change = |registry: &Registry| Ok::<_, std::convert::Infallible>(Some(registry.clone()));
     let err = update(&*bench.door(), &clock, &elsewhere("a"), &limits, &options, change).unwrap_err();
@@ -350,7 +350,7 @@ fn missing_registry_error_reports_whether_a_copy_exists() {
     let (clock, limits) = virtual_clock();
     let (bench, _) = written(&clock, &limits);
     for (copy, told) in
-        [(true, "does not exist, its last good copy is still there"), (false, "does not exist")]
+        [(true, "does not exist, but its last good copy does"), (false, "does not exist")]
     {
         let _ = std::fs::remove_file(bench.dir().join("registry.json"));
         if !copy {
@@ -384,7 +384,7 @@ fn reader_retries_torn_reads_and_classifies_persistent_errors() {
     let (empty, begun) = (Plain::new(), clock.boottime());
     let err = read::<Registry>(&*empty.door(), &clock, &limits, &files).unwrap_err();
     let waited = clock.boottime() - begun;
-    assert!(!waited.is_zero() && waited <= 2 * limits.retry_min, "a second look, and no third: {waited:?}");
+    assert!(!waited.is_zero() && waited <= 2 * limits.retry_min, "expected exactly one retry: {waited:?}");
     assert_eq!(err.reason().code(), "registry_missing");
     assert_eq!(err.to_string(), format!("{} does not exist", empty.dir().join("registry.json").display()));
     std::fs::create_dir(empty.dir().join("registry.json")).unwrap();

@@ -92,10 +92,10 @@ fn die_once(
             return;
         }
     }
-    panic!("no death led there");
+    panic!("no injected crash produced the initial state");
 }
 
-/// Runs an update with a fault at call `at`, then verifies recovery. Returns `false` if the update makes fewer calls.
+/// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer calls.
 fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) -> bool {
     let bench = new();
     let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
@@ -110,11 +110,11 @@ fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) ->
         };
         let registry = Registry::parse(&bytes).unwrap_or_else(|err| panic!("{what}: {err}"));
         let Some(copy) = bench.get(".registry.last-good.json") else {
-            assert!(fault == Fault::DeadBetween, "{what}: no copy");
+            assert!(fault == Fault::DeadBetween, "{what}: the last good copy is missing");
             return;
         };
-        let copy = Registry::parse(&copy).expect("that parses");
-        assert!(!marked(&registry, "second") || marked(&copy, "second"), "{what}: the copy is older");
+        let copy = Registry::parse(&copy).expect("the last good copy parses");
+        assert!(!marked(&registry, "second") || marked(&copy, "second"), "{what}: the copy is out of date");
     };
     let faulty = bench.faulty(at, fault, &watch);
     let owner = if at.is_multiple_of(2) { gone("faulty") } else { elsewhere("faulty") };
@@ -124,21 +124,21 @@ fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) ->
         return false;
     }
     let acknowledged = result.is_ok();
-    let op = faulty.op().expect("a chosen call");
-    assert!(acknowledged || !passes(fault, op), "{what}: {op:?} failed in passing, and so did {result:?}");
+    let op = faulty.op().expect("the fault was injected");
+    assert!(acknowledged || !passes(fault, op), "{what}: a transient {op:?} fault caused {result:?}");
     if acknowledged {
-        assert!(marked(&bench.registry(), "second"), "{what}: acknowledged and not there");
+        assert!(marked(&bench.registry(), "second"), "{what}: acknowledged update is missing");
     }
 
     drop(faulty);
     let door = bench.other();
     mark(&*door, &clock, &elsewhere("next"), &limits, "third")
-        .unwrap_or_else(|err| panic!("{what}: next: {err}"));
+        .unwrap_or_else(|err| panic!("{what}: the next update failed: {err}"));
     let registry = bench.registry();
     assert!(marked(&registry, "third"), "{what}");
-    assert!(!acknowledged || marked(&registry, "second"), "{what}: lost");
-    assert!(start == Start::Nothing || marked(&registry, "first"), "{what}: lost");
-    assert!(start != Start::Intent || marked(&registry, LEFT), "{what}: nobody did what was left word of");
+    assert!(!acknowledged || marked(&registry, "second"), "{what}: an update was lost");
+    assert!(start == Start::Nothing || marked(&registry, "first"), "{what}: an update was lost");
+    assert!(start != Start::Intent || marked(&registry, LEFT), "{what}: the intent was not applied");
     let documented = [
         ".registry.lease.",
         ".registry.gone.",
@@ -148,13 +148,13 @@ fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) ->
         "registry.json.corrupt-",
     ];
     for name in bench.leftovers() {
-        assert!(documented.iter().any(|prefix| name.starts_with(prefix)), "{what}: {name} was left");
+        assert!(documented.iter().any(|prefix| name.starts_with(prefix)), "{what}: unexpected leftover {name}");
     }
 
     clock.advance(later(&limits));
     mark(&*door, &clock, &elsewhere("sweeper"), &limits, "fourth")
         .unwrap_or_else(|err| panic!("{what}: {err}"));
-    assert_eq!(bench.leftovers(), bench.corrupt_copies(), "{what}: not swept");
+    assert_eq!(bench.leftovers(), bench.corrupt_copies(), "{what}: leftovers were not cleaned up");
     assert_eq!(bench.corrupt_copies().len(), usize::from(start == Start::Corrupt), "{what}");
     true
 }

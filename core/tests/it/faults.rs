@@ -99,7 +99,7 @@ fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
             return;
         }
     }
-    panic!("no call moved it aside");
+    panic!("no injected crash left the registry moved aside");
 }
 
 /// A commit that took effect is a success, even if its response was lost.

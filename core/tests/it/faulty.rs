@@ -157,7 +157,7 @@ impl Door for FaultyDoor<'_> {
     }
 
     fn prove(&self) -> Result<(), DoorError> {
-        // This does not count as a call, like `remove_whole` below.
+        // This does not count as a call, like `remove_dir_atomically` below.
         self.inner.prove()
     }
 

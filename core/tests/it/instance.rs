@@ -44,7 +44,7 @@ fn heir(path: &Path) {
     let free = is_let_go(path);
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(free, "a spawned child has the lock");
+    assert!(free, "a spawned child inherited the lock");
 }
 
 /// Waits until the lock is free, because a child that another test is spawning has a copy of every descriptor until its

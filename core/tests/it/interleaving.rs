@@ -37,7 +37,7 @@ impl Gate {
         self.state.lock().unwrap()
     }
 
-    /// Blocks until updater `me` is scheduled.
+    /// Blocks until `updater` is scheduled.
     fn pass(&self, me: usize) {
         let mut state = self.state();
         state.waiting[me] = true;

@@ -42,7 +42,7 @@ fn acknowledged_updates_survive_sigkill() {
     let (registry, acknowledged) = (bench.registry(), acknowledged.into_inner().unwrap());
     assert!(acknowledged.len() > KILLS, "{} updates were acknowledged", acknowledged.len());
     let lost: Vec<_> = acknowledged.iter().filter(|name| !marked(&registry, name)).collect();
-    assert!(lost.is_empty(), "lost: {lost:?}");
+    assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(!bench.dir().join(".registry.lease").exists());
 }
 
@@ -70,7 +70,7 @@ fn one_life(dir: &Path) -> Vec<String> {
 fn end(child: &mut Child) {
     child.kill().unwrap();
     // An updater that exited on its own proves nothing.
-    assert_eq!(child.wait().unwrap().signal(), Some(9), "the updater ended by itself");
+    assert_eq!(child.wait().unwrap().signal(), Some(9), "the updater exited before it was killed");
 }
 
 /// Runs updates until the process is killed.
@@ -83,5 +83,5 @@ fn updater(dir: &Path) -> ! {
         // The write fails, and ends this process, once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the range is unbounded")
 }

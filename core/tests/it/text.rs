@@ -134,7 +134,7 @@ fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
     bench.put("secrets/grove.json", b"");
     let copy = match set().unwrap() {
         Outcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
-        Outcome::Unchanged => panic!("it was restored"),
+        Outcome::Unchanged => panic!("the document must be restored"),
     };
     assert!(copy.starts_with("secrets/grove.json.corrupt-20"), "{copy}");
     assert_eq!(bench.leftovers(), ["secrets"]);

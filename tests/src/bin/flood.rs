@@ -2,9 +2,13 @@
 //! because it needs many file descriptors.
 //!
 //! ```text
-//!   flood ADDRESS FROM half|idle COUNT    says `open` once all have come; goes on until its standard input ends
+//!   flood ADDRESS FROM half|idle COUNT
 //! ```
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "what it says is read by who started it")]
+//!
+//! It opens `COUNT` connections from the IP address `FROM` to `ADDRESS`. A `half` connection sends an incomplete HTTP
+//! request, and an `idle` one sends nothing. It prints `open` after every connection has been attempted once, and exits
+//! when its standard input is closed.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the parent test reads this output")]
 
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
@@ -77,7 +81,8 @@ async fn connect(to: SocketAddr, from: IpAddr) -> std::io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// Sends an incomplete request, or nothing if `head` is 0. Returns when the server responds or closes the connection.
+/// Sends an incomplete request, or nothing if `header_size` is 0. Returns when the server responds or closes the
+/// connection.
 async fn stay(mut stream: TcpStream, head: usize) -> std::io::Result<()> {
     if head > 0 {
         stream.write_all(b"GET /health HTTP/1.1\r\nX: ").await?;

@@ -9,7 +9,7 @@ use forest_core::registry::Limits;
 
 fn main() -> ExitCode {
     let stale = std::env::var("STALE_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
-    let (stale, limits) = (stale.expect("STALE_MS"), Limits::default());
+    let (stale, limits) = (stale.expect("STALE_MS must be set to a number of milliseconds"), Limits::default());
     let limits = Limits { stale, give_up: limits.give_up.min(stale * 10), ..limits };
     forest_agent::main(&Environment { limits, ..Environment::of_process() })
 }

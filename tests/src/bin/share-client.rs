@@ -1,10 +1,11 @@
 //! A test client that accesses a node's registry in the same way as the node's agent. It also runs inside test VMs.
 //!
-//! ```text
-//!   share-client update CONFIG LABEL COUNT    COUNT updates; `ack LABEL-N` for each that was acknowledged
-//!   share-client read CONFIG                  reads until its standard input ends; then what it saw, as JSON
-//!   share-client enter CONFIG LABEL COUNT WAY  COUNT nodes at one moment, WAY is `together` or `alone`; how many ms it took
-//! ```
+//! - `share-client update CONFIG LABEL COUNT` makes `COUNT` registry updates, and prints `ack LABEL-N` after each
+//!   acknowledged one.
+//! - `share-client read CONFIG` reads the registry until its standard input is closed, then prints the number of reads
+//!   with each outcome as JSON.
+//! - `share-client register CONFIG LABEL COUNT MODE` registers `COUNT` nodes concurrently, and prints the elapsed time
+//!   in milliseconds. `MODE` is `together` for group commit, or `alone` for one write per node.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its results are read by a test")]
 
 use std::convert::Infallible;
@@ -33,9 +34,9 @@ fn main() -> ExitCode {
     let done = match args[..] {
         ["update", config, label, count] => run_updates(config, label, count),
         ["read", config] => run_reads(config),
-        ["enter", config, label, count, way] => run_entries(config, label, count, way == "together"),
+        ["register", config, label, count, way] => run_entries(config, label, count, way == "together"),
         _ => Err(anyhow::anyhow!(
-            "usage: share-client update CONFIG LABEL COUNT | read CONFIG | enter CONFIG LABEL COUNT WAY"
+            "usage: share-client update CONFIG LABEL COUNT | read CONFIG | register CONFIG LABEL COUNT MODE"
         )),
     };
     match done {
@@ -54,7 +55,7 @@ fn settings(config: &str) -> anyhow::Result<Settings> {
 /// Writes `count` tombstones. Each update is retried until it is acknowledged, as the agent would on its next pass.
 fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     let settings = settings(config)?;
-    let dir = settings.registry.parent().context("a directory")?;
+    let dir = settings.registry.parent().context("the registry path has no parent directory")?;
     let queue = Arc::new(Queue::new(queue_of(&settings)));
     let owner = Owner::current(label);
     let mut failures = 0;
@@ -93,9 +94,9 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
 
 fn run_entries(config: &str, label: &str, count: &str, together: bool) -> anyhow::Result<()> {
     let settings = settings(config)?;
-    let dir = settings.registry.parent().context("a directory")?;
+    let dir = settings.registry.parent().context("the registry path has no parent directory")?;
     let took =
-        enter(|| FsDoor::open(dir, None).expect("the share's directory"), label, count.parse()?, together);
+        enter(|| FsDoor::open(dir, None).expect("failed to open the share"), label, count.parse()?, together);
     println!("{}", took.as_millis());
     Ok(())
 }

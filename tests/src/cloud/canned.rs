@@ -30,8 +30,8 @@ impl Canned {
         Self { health: Arc::new(|node, ip| health(node, ip, "ready", &[])), cpu: 1.0 }
     }
 
-    /// Returns the responses of a node that is at `step`. `ill` lists the checks that do not pass, as (key, status,
-    /// reason, output).
+    /// Returns the responses of a node that is at `step`. `failing_checks` lists the checks that do not pass, as (key,
+    /// status, reason, output).
     #[must_use]
     pub fn at(step: &'static str, ill: &'static [[&'static str; 4]]) -> Self {
         Self { health: Arc::new(move |node, ip| health(node, ip, step, ill)), cpu: 1.0 }
@@ -44,14 +44,14 @@ impl Canned {
     }
 }
 
-/// Builds a health report for `node`. The forest id is derived from the node's name, and `ill` lists the checks that do
-/// not pass.
+/// Builds a health report for `node`. The forest id is derived from the node's name, and `failing_checks` lists the
+/// checks that do not pass.
 #[must_use]
 pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value {
     let time = "2026-11-22T20:16:55Z";
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
-        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_hour": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
@@ -69,7 +69,7 @@ pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value 
         ("firewall:rules", "rules"),
     ];
     for (key, unit) in keys {
-        let mut check = json!({"status": "pass", "time": time, "observedValue": 1, "observedUnit": unit, "output": "well"});
+        let mut check = json!({"status": "pass", "time": time, "observedValue": 1, "observedUnit": unit, "output": "ok"});
         if let Some([_, status, reason, output]) = ill.iter().find(|check| check[0] == key) {
             (check["status"], check["reason"], check["output"]) =
                 ((*status).into(), (*reason).into(), (*output).into());
@@ -114,7 +114,7 @@ impl Drop for Answering {
 }
 
 fn answer(listener: &TcpListener, body: &str, ends: &AtomicBool) {
-    listener.set_nonblocking(true).expect("a listener");
+    listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
     while !ends.load(Ordering::SeqCst) {
         match listener.accept() {
             Ok((stream, _)) => {

@@ -94,15 +94,15 @@ impl Said {
 impl Laptop {
     pub(super) fn new(cloud: &Cloud, host: &str) -> Self {
         let laptop = Self {
-            home: tempfile::Builder::new().prefix("laptop.").tempdir().expect("a home"),
+            home: tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory"),
             host: host.to_owned(),
             endpoint: cloud.api.endpoint(),
             certificate: cloud.storage.certificate(),
         };
         let key =
-            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEo0k1sLdPq4kzMXv3lVyZ2g7QfWbq0m4m8t3n1o2p3q me@laptop\n";
-        std::fs::create_dir(laptop.path(".ssh")).expect("a directory");
-        std::fs::write(laptop.path(".ssh/id_ed25519.pub"), key).expect("a key");
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEo0k1sLdPq4kzMXv3lVyZ2g7QfWbq0m4m8t3n1o2p3q me@workstation\n";
+        std::fs::create_dir(laptop.path(".ssh")).expect("failed to create a directory");
+        std::fs::write(laptop.path(".ssh/id_ed25519.pub"), key).expect("failed to write the ssh public key");
         laptop.configure(&laptop.config(&cloud.storage.url("morpheus/registry.json")));
         laptop
     }
@@ -127,7 +127,7 @@ impl Laptop {
     /// # Panics
     /// Panics if the file cannot be written.
     pub fn configure(&self, text: &str) {
-        std::fs::write(self.path("config.yaml"), text).expect("the configuration is written");
+        std::fs::write(self.path("config.yaml"), text).expect("failed to write config.yaml");
     }
 
     /// Replaces `from` with `to` in the configuration file.
@@ -135,7 +135,7 @@ impl Laptop {
     /// # Panics
     /// Panics if the file does not contain `from`.
     pub fn reconfigure(&self, from: &str, to: &str) {
-        let text = std::fs::read_to_string(self.path("config.yaml")).expect("a configuration");
+        let text = std::fs::read_to_string(self.path("config.yaml")).expect("failed to read config.yaml");
         assert!(text.contains(from), "{text}");
         self.configure(&text.replace(from, to));
     }
@@ -161,8 +161,8 @@ impl Laptop {
     /// Installs a fake ssh in `bin` that can log in to `machines`, given as (address, pid of the first process).
     pub(super) fn reaches(&self, machines: impl Iterator<Item = (Ipv6Addr, u32)>) {
         let known: String = machines.map(|(ip, pid)| format!("{ip} {pid}\n")).collect();
-        std::fs::write(self.path("machines"), known).expect("they are written");
-        std::fs::create_dir_all(self.path("bin")).expect("a directory");
+        std::fs::write(self.path("machines"), known).expect("failed to write the machine list");
+        std::fs::create_dir_all(self.path("bin")).expect("failed to create a directory");
         script(&self.path("bin/ssh"), SSH);
     }
 
@@ -172,7 +172,7 @@ impl Laptop {
         self.plant_with("--engine-binary", engine, args)
     }
 
-    /// Returns a `plant cloud` command that passes `engine` with the option `by`, followed by `args`.
+    /// Returns a `plant cloud` command that passes `engine` as the value of `option`, followed by `args`.
     #[must_use]
     pub fn plant_with(&self, by: &str, engine: &Path, args: &[&str]) -> Command {
         let mut command = self.command(&["plant", "cloud", "--agent-binary"]);
@@ -200,7 +200,7 @@ impl Laptop {
             "-u",
             login,
         ]);
-        let output = curl.arg("--cacert").arg(&self.certificate).arg(url).output().expect("curl can be run");
+        let output = curl.arg("--cacert").arg(&self.certificate).arg(url).output().expect("failed to run curl");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -230,7 +230,7 @@ pub fn said(command: &mut Command) -> Said {
 pub fn ended(command: Started) -> Said {
     let said = Said::of(&command.ended());
     for secret in [TOKEN, PASSWORD] {
-        assert!(!said.out.contains(secret) && !said.err.contains(secret), "a secret is shown: {said:?}");
+        assert!(!said.out.contains(secret) && !said.err.contains(secret), "the command's output contains a secret: {said:?}");
     }
     said
 }
@@ -251,8 +251,8 @@ pub fn agent() -> PathBuf {
             if made(&slim) < made(&full) {
                 let new = slim.with_extension(format!("slim.{}", std::process::id()));
                 let status = Command::new("strip").arg("-o").arg(&new).arg(&full).status();
-                assert!(status.is_ok_and(|status| status.success()), "strip is needed (binutils)");
-                std::fs::rename(&new, &slim).expect("it is put in place");
+                assert!(status.is_ok_and(|status| status.success()), "failed to run strip: install binutils");
+                std::fs::rename(&new, &slim).expect("failed to rename the stripped binary");
             }
             slim
         })

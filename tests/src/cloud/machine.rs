@@ -42,13 +42,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots the machine in the network namespace `host`.
+    /// Boots the machine in the named network namespace.
     ///
     /// # Panics
     /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
     #[must_use]
     pub fn boot(host: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
-        let config: CloudConfig = serde_saphyr::from_str(user_data).expect("a cloud-config");
+        let config: CloudConfig = serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
         let mut machine = Self::furnished(name);
         for file in &config.write_files {
             machine.write(file);
@@ -61,11 +61,11 @@ impl Machine {
         machine
     }
 
-    /// Runs `script` as the machine's first process in the network namespace `host`. `kinds` are the `unshare` flags
-    /// for further namespaces.
+    /// Runs `script` as the machine's first process in the named network namespace. `unshare_flags` select
+    /// further namespaces.
     pub(crate) fn start(&mut self, host: &str, kinds: &[&str], script: &str, variables: &[(&str, &OsStr)]) {
-        fs::write(self.path("boot.sh"), script).expect("the script is written");
-        let console = fs::File::create(self.path("console.log")).expect("a console");
+        fs::write(self.path("boot.sh"), script).expect("failed to write boot.sh");
+        let console = fs::File::create(self.path("console.log")).expect("failed to create console.log");
         let mut command = Command::new("ip");
         command.args(["netns", "exec", host, "unshare", "--propagation", "private"]).args(kinds);
         // The fake NimsForest has no embedded server. It finds the nats-server that was downloaded for the witness
@@ -73,8 +73,8 @@ impl Machine {
         command.args(["/bin/sh", "-e"]).arg(self.path("boot.sh")).env_clear();
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin:/opt/nimsforest/bin");
         command.envs(variables.iter().copied()).process_group(0).stdin(Stdio::null());
-        command.stdout(console.try_clone().expect("a descriptor")).stderr(console);
-        self.first = command.spawn().expect("it boots");
+        command.stdout(console.try_clone().expect("failed to clone a file descriptor")).stderr(console);
+        self.first = command.spawn().expect("failed to boot the simulated machine");
     }
 
     /// Returns the pid of the first process, whose namespaces all of the machine's processes share.
@@ -108,7 +108,7 @@ impl Machine {
 
     /// Creates a machine with a populated disk, without starting it.
     pub(crate) fn furnished(name: &str) -> Self {
-        let dir = tempfile::Builder::new().prefix("machine.").tempdir().expect("a directory");
+        let dir = tempfile::Builder::new().prefix("machine.").tempdir().expect("failed to create a directory");
         let machine = Self { name: name.to_owned(), dir, first: nothing() };
         machine.furnish();
         machine
@@ -116,16 +116,16 @@ impl Machine {
 
     fn furnish(&self) {
         for part in ["etc/morpheus", "opt", "run", "usr-local-bin", "var-lib", "mnt/forest"] {
-            fs::create_dir_all(self.path(part)).expect("a directory");
+            fs::create_dir_all(self.path(part)).expect("failed to create a directory");
         }
         for part in ETC {
             let from = Path::new("/etc").join(part);
             if from.exists() {
                 let done = Command::new("cp").arg("-a").arg(from).arg(self.path("etc")).status();
-                assert!(done.is_ok_and(|status| status.success()), "/etc/{part} is copied");
+                assert!(done.is_ok_and(|status| status.success()), "failed to copy /etc/{part}");
             }
         }
-        fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>())).expect("an id");
+        fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>())).expect("failed to write /etc/machine-id");
     }
 
     /// Maps a path inside the machine to its path on the host.
@@ -135,18 +135,18 @@ impl Machine {
                 return self.path(dir).join(rest);
             }
         }
-        panic!("the user-data writes to {path}, which is no machine's own here");
+        panic!("the user data writes to {path}, but the simulated machine supports only /etc and /run");
     }
 
     fn write(&self, file: &WrittenFile) {
         let path = self.on_disk(&file.path);
-        fs::create_dir_all(path.parent().expect("a directory")).expect("its directory");
-        let mode = u32::from_str_radix(&file.permissions, 8).expect("an octal mode");
+        fs::create_dir_all(path.parent().expect("the path has no parent directory")).expect("failed to create a directory");
+        let mode = u32::from_str_radix(&file.permissions, 8).expect("the file permissions are not an octal number");
         let mut options = fs::OpenOptions::new();
         let mut open =
-            options.write(true).create(true).truncate(true).mode(mode).open(&path).expect("a file");
-        std::io::Write::write_all(&mut open, file.content.as_bytes()).expect("it is written");
-        let found = path.metadata().expect("it is there").permissions().mode() & 0o777;
+            options.write(true).create(true).truncate(true).mode(mode).open(&path).expect("failed to create a write_files entry");
+        std::io::Write::write_all(&mut open, file.content.as_bytes()).expect("failed to write a write_files entry");
+        let found = path.metadata().expect("failed to stat the written file").permissions().mode() & 0o777;
         assert_eq!(found, mode, "{}", path.display());
     }
 
@@ -181,12 +181,12 @@ fn commands(commands: &[Vec<String>]) -> String {
 }
 
 impl Drop for Machine {
-    #[expect(clippy::print_stderr, reason = "the test's own output, shown only when it fails")]
+    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let console = self.console();
             let tail: Vec<&str> = console.lines().rev().take(25).collect();
-            eprintln!("--- the console of {}:", self.name);
+            eprintln!("--- console log of {}:", self.name);
             tail.iter().rev().for_each(|line| eprintln!("{line}"));
         }
         self.kill();
@@ -199,5 +199,5 @@ fn quoted(word: &str) -> String {
 
 /// Returns a process that exits immediately, as a placeholder until the machine is started.
 fn nothing() -> Child {
-    Command::new("true").spawn().expect("true can be run")
+    Command::new("true").spawn().expect("failed to run `true`")
 }

@@ -2,8 +2,8 @@
 //! simulated machines. Each host has its own namespaces. Requires root. Everything is removed on drop.
 //!
 //! ```text
-//!   host 1: the laptop, with the fake API on its loopback      host 2: the StorageBox      hosts 3…: machines
-//!                └──────────────────── one bridge, IPv6 alone, 2001:db8:f0e5::/48 ────────────────────┘
+//!   host 1: the CLI, and the fake API on loopback      host 2: the Storage Box      hosts 3 and up: machines
+//!                └──────────────────── one IPv6-only bridge, 2001:db8:f0e5::/48 ────────────────────┘
 //! ```
 
 mod canned;
@@ -80,11 +80,11 @@ impl Cloud {
     /// Panics without root, iproute2 or Apache.
     #[must_use]
     pub fn new(behind: Behind) -> Self {
-        let lab = Lab::new(2).expect("root, and iproute2");
+        let lab = Lab::new(2).expect("failed to create the test network, which needs root and iproute2");
         for host in [LAPTOP, BOX] {
-            lab.address_more(host, address(0, host), PREFIX).expect("an address");
+            lab.address_more(host, address(0, host), PREFIX).expect("failed to add an IPv6 address");
         }
-        lab.route_everything(LAPTOP).expect("a route");
+        lab.route_everything(LAPTOP).expect("failed to add the default route");
         let setup = Setup { tls: true, ..Setup::default() };
         let storage = Apache::start_on(&lab.host(BOX), address(0, BOX), setup);
         let listener = lab.listen(LAPTOP, ([127, 0, 0, 1], 0));
@@ -131,7 +131,7 @@ impl Cloud {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Calls `look` for every running machine.
+    /// Calls `visit` for every running machine.
     pub fn each_machine(&self, mut look: impl FnMut(&Machine)) {
         for (_, standing) in self.servers.standing().values() {
             if let Standing::Machine(machine) = standing {
@@ -146,7 +146,7 @@ impl Cloud {
     /// Panics if the node has no sub-account.
     #[must_use]
     pub fn account(&self, node: &str) -> Account {
-        self.api.account(node).expect("an account of its own")
+        self.api.account(node).expect("the node has no Storage Box sub-account")
     }
 
     /// Returns the number of simulated hosts, with any kind of backing.
@@ -190,7 +190,7 @@ impl Cloud {
         let mut registry = self.registry();
         edit(&mut registry);
         let file = self.share().join("registry.json");
-        std::fs::write(file, format!("{registry:#}\n")).expect("the registry is written");
+        std::fs::write(file, format!("{registry:#}\n")).expect("failed to write registry.json");
     }
 
     /// Removes the default IPv6 route of the operator's host.
@@ -209,10 +209,10 @@ impl Cloud {
         let servers = self.api.world().all("servers");
         let id =
             servers.iter().find(|server| server["name"] == name).and_then(|server| server["id"].as_u64());
-        self.servers.delete(id.expect("a server of that name"));
+        self.servers.delete(id.expect("no server has that name"));
     }
 
-    /// Gives `laptop` ssh access to the machines that are currently running.
+    /// Gives `cli` ssh access to the machines that are currently running.
     ///
     /// # Panics
     /// Panics if the fake ssh cannot be written.
@@ -230,7 +230,7 @@ impl Cloud {
     /// # Panics
     /// Panics if no server has that name.
     pub fn delete_by_hand(&self, name: &str) {
-        let id = self.api.delete_by_hand(name).expect("a server of that name");
+        let id = self.api.delete_by_hand(name).expect("no server has that name");
         self.servers.delete(id);
     }
 }
@@ -239,7 +239,7 @@ impl Drop for Cloud {
     fn drop(&mut self) {
         // Ensure that no further machine boots.
         self.behind(Behind::Nothing);
-        until("nothing comes or goes", || (self.servers.busy.load(Ordering::SeqCst) == 0).then_some(()));
+        until("no server is being created or deleted", || (self.servers.busy.load(Ordering::SeqCst) == 0).then_some(()));
         let all: Vec<u64> = self.servers.standing().keys().copied().collect();
         for id in all {
             self.servers.delete(id);
@@ -262,9 +262,9 @@ impl Servers {
         let behind = self.behind.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let (name, user_data) = (text(&request["name"]), text(&request["user_data"]));
-        let host = self.lab.join().expect("a host");
+        let host = self.lab.join().expect("failed to add a simulated host");
         let ip = address(net(id), 1);
-        self.lab.address_more(host, ip, PREFIX).expect("an address");
+        self.lab.address_more(host, ip, PREFIX).expect("failed to add an IPv6 address");
         let standing = match behind {
             Behind::Nothing => Standing::Nothing,
             Behind::Canned(canned) => {
@@ -286,7 +286,7 @@ impl Servers {
         let gone = self.standing().remove(&id);
         if let Some((host, standing)) = gone {
             drop(standing);
-            self.lab.leave(host).expect("the host goes");
+            self.lab.leave(host).expect("failed to remove the simulated host");
         }
     }
 }

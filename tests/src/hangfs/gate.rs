@@ -67,7 +67,7 @@ impl Gate {
     }
 
     /// Returns the injected errno if the file system is set to fail.
-    pub(super) fn pass(&self) -> Result<(), Errno> {
+    pub(super) fn check_fault(&self) -> Result<(), Errno> {
         match self.state() {
             State::Failing(errno) => Err(Errno::from_raw_os_error(errno)),
             State::Serving | State::Holding(_) | State::Hanging | State::Vetoing => Ok(()),

@@ -73,7 +73,7 @@ impl Mirror {
         rustix::fs::renameat_with(self.nodes.get(from.0)?, from.1, self.nodes.get(to.0)?, to.1, flags)
     }
 
-    fn change(&self, ino: INodeNo, change: &Change) -> Answer<FileAttr> {
+    fn set_attr(&self, ino: INodeNo, change: &Change) -> Answer<FileAttr> {
         let node = self.nodes.get(ino)?;
         if let Some(size) = change.size {
             rustix::fs::ftruncate(handles::reopen(&node, OFlags::WRONLY)?, size)?;
@@ -115,7 +115,7 @@ impl Mirror {
         rustix::fs::fsync(fd)
     }
 
-    fn figures(&self) -> Answer<StatVfs> {
+    fn statvfs(&self) -> Answer<StatVfs> {
         let fd = handles::reopen(&*self.nodes.get(INodeNo::ROOT)?, OFlags::RDONLY)?;
         rustix::fs::fstatvfs(fd)
     }
@@ -141,23 +141,23 @@ fn sys(err: &std::io::Error) -> SysErrno {
     SysErrno::from_io_error(err).unwrap_or(SysErrno::IO)
 }
 
-fn fuse(errno: SysErrno) -> Errno {
+fn to_fuse_errno(errno: SysErrno) -> Errno {
     Errno::from_i32(errno.raw_os_error())
 }
 
 /// Checks for an injected fault, runs the operation and replies with its result.
-macro_rules! answer {
-    ($self:ident, $reply:ident, $ask:expr, $value:pat => $good:expr) => {
-        match $self.gate.pass().and_then(|()| $ask) {
-            Ok($value) => $good,
-            Err(errno) => $reply.error(fuse(errno)),
+macro_rules! respond {
+    ($self:ident, $reply:ident, $operation:expr, $value:pat => $on_success:expr) => {
+        match $self.gate.check_fault().and_then(|()| $operation) {
+            Ok($value) => $on_success,
+            Err(errno) => $reply.error(to_fuse_errno(errno)),
         }
     };
 }
 
 impl Filesystem for Mirror {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        answer!(self, reply, self.nodes.look_up(parent, name), attr => reply.entry(&TTL, &attr, GENERATION));
+        respond!(self, reply, self.nodes.look_up(parent, name), attr => reply.entry(&TTL, &attr, GENERATION));
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
@@ -165,7 +165,7 @@ impl Filesystem for Mirror {
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        answer!(self, reply, self.nodes.attr(ino), attr => reply.attr(&TTL, &attr));
+        respond!(self, reply, self.nodes.attr(ino), attr => reply.attr(&TTL, &attr));
     }
 
     fn setattr(
@@ -187,20 +187,20 @@ impl Filesystem for Mirror {
         reply: ReplyAttr,
     ) {
         let change = Change { size, mode };
-        answer!(self, reply, self.change(ino, &change), attr => reply.attr(&TTL, &attr));
+        respond!(self, reply, self.set_attr(ino, &change), attr => reply.attr(&TTL, &attr));
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let mode = mode & !umask;
-        answer!(self, reply, self.make_dir(parent, name, mode), attr => reply.entry(&TTL, &attr, GENERATION));
+        respond!(self, reply, self.make_dir(parent, name, mode), attr => reply.entry(&TTL, &attr, GENERATION));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer!(self, reply, self.remove(parent, name, AtFlags::empty()), () => reply.ok());
+        respond!(self, reply, self.remove(parent, name, AtFlags::empty()), () => reply.ok());
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer!(self, reply, self.remove(parent, name, AtFlags::REMOVEDIR), () => reply.ok());
+        respond!(self, reply, self.remove(parent, name, AtFlags::REMOVEDIR), () => reply.ok());
     }
 
     fn rename(
@@ -213,8 +213,8 @@ impl Filesystem for Mirror {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let ask = || self.rename_to((parent, name), (newparent, newname), flags);
-        answer!(self, reply, ask(), () => reply.ok());
+        let operation = || self.rename_to((parent, name), (newparent, newname), flags);
+        respond!(self, reply, operation(), () => reply.ok());
     }
 
     fn create(
@@ -228,12 +228,12 @@ impl Filesystem for Mirror {
         reply: ReplyCreate,
     ) {
         let mode = mode & !umask;
-        answer!(self, reply, self.make_file(parent, name, mode, flags),
+        respond!(self, reply, self.make_file(parent, name, mode, flags),
             (attr, handle) => reply.created(&TTL, &attr, GENERATION, handle, DIRECT));
     }
 
     fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        answer!(self, reply, self.open_file(ino, flags.0), handle => reply.opened(handle, DIRECT));
+        respond!(self, reply, self.open_file(ino, flags.0), handle => reply.opened(handle, DIRECT));
     }
 
     fn read(
@@ -247,7 +247,7 @@ impl Filesystem for Mirror {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        answer!(self, reply, self.read_at(handle, offset, size), data => reply.data(&data));
+        respond!(self, reply, self.read_at(handle, offset, size), data => reply.data(&data));
     }
 
     fn write(
@@ -262,15 +262,15 @@ impl Filesystem for Mirror {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        answer!(self, reply, self.write_at(handle, offset, data), size => reply.written(size));
+        respond!(self, reply, self.write_at(handle, offset, data), size => reply.written(size));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        answer!(self, reply, Ok(()), () => reply.ok());
+        respond!(self, reply, Ok(()), () => reply.ok());
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        answer!(self, reply, self.sync(handle), () => reply.ok());
+        respond!(self, reply, self.sync(handle), () => reply.ok());
     }
 
     fn release(
@@ -288,13 +288,13 @@ impl Filesystem for Mirror {
     }
 
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        let ask = || handles::list(&*self.nodes.get(ino)?);
-        answer!(self, reply, ask(), entries =>
+        let operation = || handles::list(&*self.nodes.get(ino)?);
+        respond!(self, reply, operation(), entries =>
             reply.opened(self.handles.add(Handle::Dir(Arc::new(entries))), FopenFlags::empty()));
     }
 
     fn readdir(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        answer!(self, reply, self.handles.dir(handle), entries => {
+        respond!(self, reply, self.handles.dir(handle), entries => {
             for (next, (ino, kind, name)) in (1..).zip(entries.iter()).skip(usize::try_from(offset).unwrap_or(0)) {
                 if reply.add(*ino, next, *kind, name) {
                     break;
@@ -310,13 +310,13 @@ impl Filesystem for Mirror {
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        answer!(self, reply, self.sync_dir(ino), () => reply.ok());
+        respond!(self, reply, self.sync_dir(ino), () => reply.ok());
     }
 
     fn statfs(&self, request: &Request, _: INodeNo, reply: ReplyStatfs) {
         self.gate.hold(request.pid());
-        let narrow = |figure: u64| u32::try_from(figure).unwrap_or(u32::MAX);
-        answer!(self, reply, self.figures(), stat => reply.statfs(
+        let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
+        respond!(self, reply, self.statvfs(), stat => reply.statfs(
             stat.f_blocks, stat.f_bfree, stat.f_bavail, stat.f_files, stat.f_ffree,
             narrow(stat.f_bsize), narrow(stat.f_namemax), narrow(stat.f_frsize),
         ));

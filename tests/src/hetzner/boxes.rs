@@ -50,7 +50,7 @@ pub(super) fn act(world: &mut World, id: u64, what: &str, body: &Value) -> Answe
     match what {
         "update_access_settings" => merge(&mut found["access_settings"], body),
         "change_protection" => merge(&mut found["protection"], body),
-        _ => return Err((404, "not_found", format!("no action {what}"))),
+        _ => return Err((404, "not_found", format!("unknown action {what}"))),
     }
     world.table("storage_boxes").insert(id, found);
     Ok((201, json!({"action": world.begin(what, "storage_box", id)})))
@@ -84,7 +84,7 @@ pub(super) fn add_account(shared: &Arc<Shared>, storage_box: u64, body: &Value) 
         "access_settings": switches, "created": "2026-11-22T20:16:55+00:00"});
     world.table("subaccounts").insert(id, made);
     let action = world.begin("create_subaccount", "storage_box", storage_box);
-    world.edit("actions", super::world::id(&action), json!({"of": id}));
+    world.edit("actions", super::world::id(&action), json!({"subaccount_id": id}));
     drop(world);
     (shared.hooks.account)(&username, Some(password));
     Ok((201, json!({"subaccount": {"id": id, "storage_box": storage_box}, "action": action})))

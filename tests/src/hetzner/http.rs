@@ -89,7 +89,7 @@ fn respond(world: &World, answer: Answer) -> Response {
 /// Returns a response whose connection breaks in the middle of the body.
 fn broken() -> Response {
     let part = Ok(Bytes::from_static(b"{"));
-    let end = Err(std::io::Error::other("the connection is lost"));
+    let end = Err(std::io::Error::other("injected connection loss"));
     Body::from_stream(futures::stream::iter([part, end])).into_response()
 }
 
@@ -105,7 +105,7 @@ fn dispatch(
     match (method, parts.as_slice()) {
         ("GET", ["pricing"]) => Ok((200, catalogue::pricing())),
         ("GET", ["actions"]) if query.iter().all(|(key, _)| key != "id") => {
-            Err((410, "deprecated_api_endpoint", "ask for actions by their ids".to_owned()))
+            Err((410, "deprecated_api_endpoint", "actions must be queried by id".to_owned()))
         }
         ("GET", [kind] | ["storage_boxes", kind @ "actions"]) => {
             Ok((200, page(&shared.world(), kind, query)))
@@ -141,7 +141,7 @@ fn dispatch(
         }
         ("POST", ["placement_groups"]) => keys::create_group(&mut shared.world(), body),
         ("DELETE", [kind, id]) => keys::delete(&mut shared.world(), kind, number(id)),
-        _ => Err((404, "not_found", format!("no {method} {path} here"))),
+        _ => Err((404, "not_found", format!("unknown endpoint {method} {path}"))),
     }
 }
 

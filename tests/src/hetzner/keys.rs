@@ -54,7 +54,7 @@ pub(super) fn firewall_action(world: &mut World, id: u64, what: &str, body: &Val
             }
             firewall["applied_to"] = left;
         }
-        _ => return Err((404, "not_found", format!("no action {what}"))),
+        _ => return Err((404, "not_found", format!("unknown action {what}"))),
     }
     world.table("firewalls").insert(id, firewall);
     let action = world.begin(what, "firewall", id);

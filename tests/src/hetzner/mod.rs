@@ -105,7 +105,7 @@ impl FakeHetzner {
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
     pub fn with_hooks(hooks: Hooks) -> Self {
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a free port");
         Self::at(listener, hooks)
     }
 
@@ -117,12 +117,12 @@ impl FakeHetzner {
     pub fn at(listener: std::net::TcpListener, hooks: Hooks) -> Self {
         let shared = Arc::new(Shared { world: Mutex::new(World::new()), hooks });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("a runtime");
-        listener.set_nonblocking(true).expect("a listener without blocking");
-        let address = listener.local_addr().expect("its address");
+        let runtime = runtime.expect("failed to create a tokio runtime");
+        listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
+        let address = listener.local_addr().expect("failed to get the listener's address");
         let router = http::router(Arc::clone(&shared));
         runtime.spawn(async move {
-            let listener = TcpListener::from_std(listener).expect("a listener");
+            let listener = TcpListener::from_std(listener).expect("failed to register the listener with tokio");
             axum::serve(listener, router).await
         });
         Self { shared, address, runtime: Some(runtime) }
@@ -185,7 +185,7 @@ impl FakeHetzner {
         let mut world = self.world();
         let id = world.fresh();
         let mut server =
-            world.all("servers").into_iter().find(|server| server["name"] == name).expect("a server");
+            world.all("servers").into_iter().find(|server| server["name"] == name).expect("no server has that name");
         (server["id"], server["name"], server["labels"]["node"]) = (id.into(), other.into(), other.into());
         world.table("servers").insert(id, server);
         id

@@ -216,7 +216,7 @@ impl World {
             );
         }
         if (command.as_str(), failure) == ("create_subaccount", None) {
-            let id = shown["of"].as_u64().unwrap_or_default();
+            let id = shown["subaccount_id"].as_u64().unwrap_or_default();
             let name = self.get("subaccounts", id).map(|made| made["name"].clone()).unwrap_or_default();
             let own = format!("{}.your-storagebox.test", name.as_str().unwrap_or_default());
             let host = self.accounts_at.clone().unwrap_or(own);

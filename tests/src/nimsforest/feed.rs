@@ -55,7 +55,7 @@ impl Feed {
         // A new thread inherits the network namespace of the thread that spawns it.
         let thread = lab.inside(n, || {
             std::thread::spawn(move || {
-                let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+                let runtime = tokio::runtime::Runtime::new().expect("failed to create a tokio runtime");
                 runtime.block_on(send(&stopped, &counted))
             })
         });
@@ -75,7 +75,7 @@ impl Feed {
     #[must_use]
     pub fn stop(self) -> Sent {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the publisher ended well")
+        self.thread.join().expect("the publisher thread panicked")
     }
 }
 
@@ -95,7 +95,7 @@ async fn send(stop: &AtomicBool, count: &AtomicUsize) -> Sent {
                 connection = connect().await;
             }
             if let Some(to) = &connection
-                && acknowledged(to, &headers, &message).await
+                && try_publish(to, &headers, &message).await
             {
                 break;
             }
@@ -139,7 +139,7 @@ pub(super) fn client_port() -> Option<u16> {
     Some(if port == 0 { 4222 } else { port })
 }
 
-async fn acknowledged(to: &Connection, headers: &HeaderMap, message: &str) -> bool {
+async fn try_publish(to: &Connection, headers: &HeaderMap, message: &str) -> bool {
     let request = Request::new().headers(headers.clone()).payload(message.to_owned().into());
     let answer = to.send_request(SUBJECT, request.timeout(Some(ONE_TRY))).await;
     let answer = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.payload).ok());

@@ -30,7 +30,7 @@ use crate::{nats, programs, stand_in};
 /// real NimsForest, which would have to start twice on a loaded machine. `variables` can override both defaults.
 pub fn program(path: &Path, variables: &[(&str, &str)]) {
     let server = nats::oldest_supported().display().to_string();
-    let usual = [("STAND_IN_NATS_SERVER", &*server), ("STAND_IN_TIMEOUT", "100000")];
+    let usual = [("FAKE_NIMSFOREST_NATS_SERVER", &*server), ("FAKE_NIMSFOREST_TIMEOUT", "100000")];
     let mut text = "#!/bin/sh\n".to_owned();
     for (name, value) in usual.iter().chain(variables) {
         let _ = writeln!(text, "export {name}='{value}'");
@@ -70,10 +70,10 @@ impl Forest {
     /// Panics if the hosts cannot be created.
     #[must_use]
     pub fn with(hosts: usize, variables: &[(&str, &str)]) -> Self {
-        let dir = tempfile::tempdir().expect("a temp directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let forest = Self {
             nodes: Vec::new(),
-            lab: Lab::new(hosts).expect("hosts"),
+            lab: Lab::new(hosts).expect("failed to create the simulated hosts"),
             dir,
             server: nats::oldest_supported(),
         };
@@ -83,8 +83,8 @@ impl Forest {
 
     /// Writes a wrapper script `name` that uses this forest's event log and fault file, and returns its path.
     pub fn program(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
-        let [record, faults] = ["record.jsonl", "faults"].map(|name| self.path(name).display().to_string());
-        let own = [("STAND_IN_RECORD", &*record), ("STAND_IN_FAULTS", &*faults)];
+        let [record, faults] = ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
+        let own = [("FAKE_NIMSFOREST_EVENT_LOG", &*record), ("FAKE_NIMSFOREST_FAULTS", &*faults)];
         program(&self.path(name), &[&own, variables].concat());
         self.path(name)
     }
@@ -124,7 +124,7 @@ impl Forest {
     /// # Panics
     /// Panics if the fault file cannot be written.
     pub fn faults(&self, faults: &[&str]) {
-        fs::write(self.path("faults"), faults.join("\n")).expect("the faults");
+        fs::write(self.path("faults"), faults.join("\n")).expect("failed to write the fault file");
     }
 
     /// Waits until every node is healthy and reports a meta group of `size` servers.
@@ -132,7 +132,7 @@ impl Forest {
     pub fn until_well(&self, size: usize) {
         for node in &self.nodes {
             until_value(
-                &format!("{} is well in a group of {size}", node.id),
+                &format!("{} is healthy in a meta group of {size} servers", node.id),
                 || node.health(),
                 |health| {
                     let group = &health["checks"]["nats:jetstream"][0]["observedValue"];
@@ -155,7 +155,7 @@ impl Forest {
     #[track_caller]
     pub fn client(&self, n: usize) -> Client {
         self.lab.inside(n, || {
-            let port = until("a server takes clients on the host", feed::client_port);
+            let port = until("a server on the host accepts client connections", feed::client_port);
             // NimsForest picks a new port when it restarts. The agent forwards the fixed port 4222 to it.
             Client::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
         })
@@ -164,15 +164,15 @@ impl Forest {
     /// Returns the events that all fakes of this forest have logged so far.
     #[must_use]
     pub fn record(&self) -> Record {
-        Record::read(&self.path("record.jsonl"))
+        Record::read(&self.path("events.jsonl"))
     }
 
     /// Returns the number of NimsForest runs that became operational.
     #[must_use]
     pub fn operational(&self) -> usize {
         // This is polled and the log has thousands of lines, so count matches instead of parsing each line.
-        let record = fs::read_to_string(self.path("record.jsonl")).unwrap_or_default();
-        record.matches(r#""what":"operational""#).count()
+        let record = fs::read_to_string(self.path("events.jsonl")).unwrap_or_default();
+        record.matches(r#""event":"operational""#).count()
     }
 
     /// Waits until every acknowledged message has reached the application or is stored in RIVER, as read through host
@@ -181,7 +181,7 @@ impl Forest {
     pub fn nothing_is_lost(&self, n: usize, sent: &Sent) {
         let client = self.client(n);
         until_value(
-            &format!("none of {} acknowledged messages is missing", sent.acknowledged.len()),
+            &format!("all {} acknowledged messages are consumed or stored", sent.acknowledged.len()),
             || {
                 // Read the stream first, because a message leaves it only after the event log has recorded it.
                 let stored = stored(&client);
@@ -189,6 +189,6 @@ impl Forest {
             },
             |missing| missing.as_ref().is_some_and(Vec::is_empty),
         );
-        assert_eq!(self.record().overlaps(), [""; 0], "two at one time");
+        assert_eq!(self.record().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
     }
 }

@@ -37,7 +37,7 @@ impl Record {
     }
 
     fn of(&self, what: &str) -> impl Iterator<Item = &Value> {
-        self.lines.iter().filter(move |line| line["what"] == what)
+        self.lines.iter().filter(move |line| line["event"] == what)
     }
 
     /// Returns all runs, in the order in which they started.
@@ -47,16 +47,16 @@ impl Record {
         for line in &self.lines {
             let pid = line["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
             let (node, time) = (line["node"].as_str().unwrap_or_default(), line["time"].as_i64());
-            if line["what"] == "begun" {
+            if line["event"] == "started" {
                 let begun = time.unwrap_or_default();
                 lives.push(Life { node: node.to_owned(), pid, begun, operational: None, ended: None });
             }
             let Some(life) = lives.iter_mut().rev().find(|life| life.pid == pid && life.node == node) else {
                 continue;
             };
-            match line["what"].as_str() {
+            match line["event"].as_str() {
                 Some("operational") => life.operational = time,
-                Some("ended") => life.ended = time,
+                Some("exited") => life.ended = time,
                 _ => {}
             }
         }
@@ -67,15 +67,15 @@ impl Record {
     #[must_use]
     pub fn overlaps(&self) -> Vec<String> {
         let words =
-            |line: &Value| format!("{} began at {} beside {}", line["node"], line["time"], line["other"]);
-        self.of("beside").map(words).collect()
+            |line: &Value| format!("a run on {} started at {} while another was running on {}", line["node"], line["time"], line["other"]);
+        self.of("overlap").map(words).collect()
     }
 
     /// Returns how often the application consumed each numbered message from RIVER.
     #[must_use]
     pub fn taken(&self) -> HashMap<u64, usize> {
         let mut taken = HashMap::new();
-        for number in self.of("taken").filter_map(number) {
+        for number in self.of("consumed").filter_map(number) {
             *taken.entry(number).or_default() += 1;
         }
         taken
@@ -111,12 +111,12 @@ mod tests {
     fn event_log_yields_runs_overlaps_and_missing_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
-        let text = r#"{"time":1,"node":"a","pid":5,"what":"begun","start":7}
-{"time":2,"node":"a","pid":5,"what":"operational"}
-{"time":3,"node":"a","pid":5,"what":"taken","payload":{"data":9}}
-{"time":4,"node":"b","pid":6,"what":"begun","start":8}
-{"time":4,"node":"b","pid":6,"what":"beside","other":"a"}
-{"time":5,"node":"b","pid":6,"what":"ended"}
+        let text = r#"{"time":1,"node":"a","pid":5,"event":"started","start":7}
+{"time":2,"node":"a","pid":5,"event":"operational"}
+{"time":3,"node":"a","pid":5,"event":"consumed","payload":{"data":9}}
+{"time":4,"node":"b","pid":6,"event":"started","start":8}
+{"time":4,"node":"b","pid":6,"event":"overlap","other":"a"}
+{"time":5,"node":"b","pid":6,"event":"exited"}
 {"time":6,"no"#;
         fs::write(&path, text).unwrap();
         let record = Record::read(&path);

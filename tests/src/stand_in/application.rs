@@ -77,7 +77,7 @@ impl Application {
                     own.answer(&message, "-NAK").await;
                     continue;
                 };
-                own.record.note("taken", json!({ "subject": message.subject.as_str(), "payload": payload }));
+                own.record.note("consumed", json!({ "subject": message.subject.as_str(), "payload": payload }));
                 let leaf = publishes.clone().unwrap_or_else(|| leaf_of(&payload).to_owned());
                 own.drop_leaf(leaf, &payload).await;
                 own.answer(&message, "+ACK").await;

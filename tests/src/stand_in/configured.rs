@@ -77,7 +77,7 @@ pub(super) async fn start(settings: &Settings, application: &Application) {
         return log(&format!("⚠️  Failed to create runtime forest: {err}"));
     }
     let webhooks = webhooks(settings, &config, application).await;
-    if let Err(err) = trees(settings, &config, beside, application).await {
+    if let Err(err) = start_trees(settings, &config, beside, application).await {
         webhooks.iter().for_each(JoinHandle::abort);
         return log(&format!("⚠️  Failed to start runtime forest: {err}"));
     }
@@ -114,7 +114,7 @@ fn parts(config: &Config, beside: &Path) -> Result<(), String> {
     Ok(())
 }
 
-async fn trees(
+async fn start_trees(
     settings: &Settings,
     config: &Config,
     beside: &Path,
@@ -167,7 +167,7 @@ async fn webhooks(settings: &Settings, config: &Config, application: &Applicatio
     serve("WebhookServer", &settings.webhooks, router).await
 }
 
-/// Serves `router` at `at`. A failure to bind is only logged.
+/// Serves `router` at `address`. A failure to bind is only logged.
 async fn serve(name: &str, at: &str, router: Router) -> Option<JoinHandle<()>> {
     match tokio::net::TcpListener::bind(at).await {
         Ok(listener) => Some(tokio::task::spawn(async move {

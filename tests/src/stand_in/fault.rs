@@ -43,7 +43,7 @@ impl FromStr for Fault {
             "flood" => Ok(Self::Flood),
             _ => match text.strip_prefix("exit:").map(str::parse) {
                 Some(Ok(code)) => Ok(Self::Exit(code)),
-                _ => Err(format!("`{text}` is no fault")),
+                _ => Err(format!("unknown fault `{text}`")),
             },
         }
     }

@@ -110,14 +110,14 @@ async fn live(settings: &Settings, mut server: Child, mut signals: Signals, reco
             // A server that cannot start exits by itself, but NimsForest keeps waiting for it.
             status = server.wait(), if serves => match status {
                 Ok(status) if status.code().is_some() => serves = false,
-                _ => break fail("the server inside was killed, which the real program cannot survive"),
+                _ => break fail("exiting because the embedded nats-server was killed"),
             },
             _ = signals.term.recv(), if stoppable => break end(server).await,
             _ = signals.int.recv(), if stoppable => break end(server).await,
             _ = signals.lame_duck.recv() => server::signal(&server, Signal::USR2),
         }
     };
-    record.note("ended", json!({}));
+    record.note("exited", json!({}));
     ended
 }
 

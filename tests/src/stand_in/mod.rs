@@ -19,8 +19,8 @@
 //! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
 //! always exits with it. It writes an event log, which [`crate::nimsforest::Record`] reads.
 //!
-//! Besides NimsForest's own variables, it reads the `STAND_IN_` variables of the `settings` module, including the ones
-//! that select a fault from the `fault` module.
+//! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
+//! the ones that select a fault from the `fault` module.
 
 mod application;
 mod configured;
@@ -46,7 +46,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
     match texts[..] {
         [] | ["run" | "start"] => {}
         [server::INNER, parent, program, config] => return server::become_server(parent, program, config),
-        _ => return fail("usage: stand-in-nimsforest [run|start]"),
+        _ => return fail("usage: fake-nimsforest [run|start]"),
     }
     let settings = match Settings::from_env(|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
@@ -84,12 +84,12 @@ fn fail(line: &str) -> ExitCode {
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn binary() -> PathBuf {
-    let here = std::env::current_exe().expect("the test's own path");
+    let here = std::env::current_exe().expect("failed to get the test binary's path");
     let found = here
         .ancestors()
         .skip(1)
         .take(3)
-        .map(|dir| dir.join("stand-in-nimsforest"))
+        .map(|dir| dir.join("fake-nimsforest"))
         .find(|path| path.is_file());
-    found.expect("stand-in-nimsforest is built with this package")
+    found.expect("binary fake-nimsforest not found; run `cargo build --workspace`")
 }

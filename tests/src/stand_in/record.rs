@@ -22,24 +22,24 @@ impl Record {
         let file = File::options().create(true).append(true).open(path)?;
         let record = Self { file, node: node.to_owned() };
         let own = std::process::id();
-        record.note("begun", json!({ "start": process::start(own) }));
+        record.note("started", json!({ "start": process::start(own) }));
         // Each run writes its line before it reads, so of two runs that start together at least one sees the other.
         let text = fs::read_to_string(path).unwrap_or_default();
         // Filter before parsing, because most lines are message events and there are thousands of them.
-        let lives = text.lines().filter(|line| line.contains(r#""begun""#));
+        let lives = text.lines().filter(|line| line.contains(r#""started""#));
         for life in lives.filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
             let pid = life["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
             if pid != own && process::runs(pid) && process::start(pid) == life["start"].as_u64() {
-                record.note("beside", json!({ "other": life["node"], "other_pid": pid }));
+                record.note("overlap", json!({ "other": life["node"], "other_pid": pid }));
             }
         }
         Ok(record)
     }
 
-    /// Appends an event of the kind `what`, with the fields of the JSON object `more`.
+    /// Appends an event of the given kind, with the entries of the JSON object `fields`.
     pub(super) fn note(&self, what: &str, more: Value) {
         let time = jiff::Timestamp::now().as_millisecond();
-        let mut line = json!({ "time": time, "node": self.node, "pid": std::process::id(), "what": what });
+        let mut line = json!({ "time": time, "node": self.node, "pid": std::process::id(), "event": what });
         if let (Value::Object(line), Value::Object(more)) = (&mut line, more) {
             line.extend(more);
         }

@@ -26,7 +26,7 @@ pub(super) fn node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, Stri
 }
 
 /// Returns the peers' addresses exactly as the registry spells them. A peer is any entry of the forest that has no
-/// address textually equal to `own`. An invalid registry has no peers.
+/// address textually equal to `own_ip`. An invalid registry has no peers.
 pub(super) fn peers(text: &str, forest: &str, own: IpAddr) -> Vec<String> {
     let own = own.to_string();
     let value: Value = serde_json::from_str(text).unwrap_or_default();

@@ -20,11 +20,11 @@ pub(super) const INNER: &str = "--inner";
 /// Replaces this process with nats-server, which is killed when the parent process `parent` exits.
 pub(super) fn become_server(parent: &str, program: &str, config: &str) -> ExitCode {
     if let Err(err) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
-        return fail(&format!("cannot tie nats-server to the stand-in: {err}"));
+        return fail(&format!("failed to set the parent-death signal for nats-server: {err}"));
     }
     let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().to_string());
     if now.as_deref() != Some(parent) {
-        return fail("the stand-in is gone already");
+        return fail("not starting nats-server because the fake NimsForest has already exited");
     }
     let err = std::process::Command::new(program).args(["-c", config]).exec();
     fail(&format!("❌ Failed to start embedded NATS server: {program}: {err}"))
@@ -38,7 +38,7 @@ pub(super) fn spawn(
     routes: &[IpAddr],
 ) -> io::Result<Child> {
     std::fs::create_dir_all(&settings.jetstream_dir)?;
-    let config = settings.jetstream_dir.join("stand-in.conf");
+    let config = settings.jetstream_dir.join("fake-nimsforest.conf");
     std::fs::write(&config, config_text(settings, info, own, routes))?;
     Command::new(std::env::current_exe()?)
         .arg(INNER)
@@ -106,6 +106,6 @@ pub(super) fn signal(server: &Child, signal: Signal) {
     if let Some(pid) = pid
         && let Err(err) = rustix::process::kill_process(pid, signal)
     {
-        say(&format!("cannot signal nats-server: {err}"));
+        say(&format!("failed to signal nats-server: {err}"));
     }
 }

@@ -24,22 +24,23 @@ pub(super) struct Settings {
     pub(super) webhooks: String,
     /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is set.
     pub(super) has_key: bool,
-    /// `STAND_IN_NATS_SERVER`: the nats-server binary to run. Defaults to the one in `PATH`.
+    /// `FAKE_NIMSFOREST_NATS_SERVER`: the nats-server binary to run. Defaults to the one in `PATH`.
     pub(super) nats_server: PathBuf,
-    /// `STAND_IN_MONITOR`: the monitoring port. Defaults to 8222.
+    /// `FAKE_NIMSFOREST_MONITOR`: the monitoring port. Defaults to 8222.
     pub(super) monitor_port: u16,
-    /// `STAND_IN_CLUSTER`: the cluster port of this node and its peers. Defaults to 6222.
+    /// `FAKE_NIMSFOREST_CLUSTER`: the cluster port of this node and its peers. Defaults to 6222.
     pub(super) cluster_port: u16,
-    /// `STAND_IN_ADDRESS`: the node's address, and the only one that it listens on. By default, like the real
+    /// `FAKE_NIMSFOREST_ADDRESS`: the node's address, and the only one that it listens on. By default, like the real
     /// NimsForest, it uses the machine's first IPv6 address and listens on all addresses.
     pub(super) address: Option<IpAddr>,
-    /// `STAND_IN_TIMEOUT`: the JetStream timeout in milliseconds. Defaults to 10000, because the real NimsForest makes
-    /// two requests of five seconds each. With a higher value the fake keeps retrying, which helps on a loaded machine.
+    /// `FAKE_NIMSFOREST_TIMEOUT`: the JetStream timeout in milliseconds. Defaults to 10000, because the real NimsForest
+    /// makes two requests of five seconds each. With a higher value the fake keeps retrying, which helps on a loaded
+    /// machine.
     pub(super) timeout: Duration,
-    /// `STAND_IN_RECORD`: the path of the event log. Defaults to `stand-in.jsonl` in `JETSTREAM_DIR`.
+    /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
     pub(super) record: PathBuf,
-    /// The fault to inject: the first line of the file named by `STAND_IN_FAULTS`, which is consumed, or else
-    /// `STAND_IN_FAULT`.
+    /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
+    /// `FAKE_NIMSFOREST_FAULT`.
     pub(super) fault: Option<Fault>,
 }
 
@@ -49,9 +50,9 @@ impl Settings {
         let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
         let jetstream_dir = PathBuf::from(text("JETSTREAM_DIR", "/var/lib/nimsforest/jetstream"));
         let fault =
-            match var("STAND_IN_FAULTS").map(|path| fault::take(Path::new(&path))).transpose()?.flatten() {
+            match var("FAKE_NIMSFOREST_FAULTS").map(|path| fault::take(Path::new(&path))).transpose()?.flatten() {
                 Some(fault) => Some(fault),
-                None => optional("STAND_IN_FAULT", var)?,
+                None => optional("FAKE_NIMSFOREST_FAULT", var)?,
             };
         Ok(Self {
             node_info: text("NATS_CLUSTER_NODE_INFO", "/etc/nimsforest/node-info.json").into(),
@@ -60,12 +61,12 @@ impl Settings {
             api: text("NIMSFOREST_API", "127.0.0.1:8080"),
             webhooks: text("NIMSFOREST_WEBHOOK_ADDR", "127.0.0.1:8081"),
             has_key: ["ANTHROPIC_API_KEY", "OPENAI_API_KEY"].iter().any(|name| var(name).is_some()),
-            nats_server: text("STAND_IN_NATS_SERVER", "nats-server").into(),
-            monitor_port: parse("STAND_IN_MONITOR", &text("STAND_IN_MONITOR", "8222"))?,
-            cluster_port: parse("STAND_IN_CLUSTER", &text("STAND_IN_CLUSTER", "6222"))?,
-            address: optional("STAND_IN_ADDRESS", var)?,
-            timeout: Duration::from_millis(parse("STAND_IN_TIMEOUT", &text("STAND_IN_TIMEOUT", "10000"))?),
-            record: var("STAND_IN_RECORD").map_or(jetstream_dir.join("stand-in.jsonl"), PathBuf::from),
+            nats_server: text("FAKE_NIMSFOREST_NATS_SERVER", "nats-server").into(),
+            monitor_port: parse("FAKE_NIMSFOREST_MONITOR", &text("FAKE_NIMSFOREST_MONITOR", "8222"))?,
+            cluster_port: parse("FAKE_NIMSFOREST_CLUSTER", &text("FAKE_NIMSFOREST_CLUSTER", "6222"))?,
+            address: optional("FAKE_NIMSFOREST_ADDRESS", var)?,
+            timeout: Duration::from_millis(parse("FAKE_NIMSFOREST_TIMEOUT", &text("FAKE_NIMSFOREST_TIMEOUT", "10000"))?),
+            record: var("FAKE_NIMSFOREST_EVENT_LOG").map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
             fault,
             jetstream_dir,
         })

@@ -15,7 +15,7 @@ pub(crate) fn rounds(what: &str, (short, long): (u64, u64), mut round: impl FnMu
     let setting = |name: &str| std::env::var(name).unwrap_or_default();
     let first = setting("FOREST_CHAOS_SEED").parse().unwrap_or(1);
     for seed in first..first + wait::rounds(short, long) {
-        println!("chaos: {what}, round {seed} begins");
+        println!("chaos: {what}, starting round {seed}");
         let told = round(seed, &server);
         println!("chaos: {what}, round {seed}: {told}");
     }
@@ -33,7 +33,7 @@ pub(crate) enum Victim {
     All,
 }
 
-/// Kills `victim` and restarts any killed agent, as systemd would. Returns a description of the affected nodes.
+/// Kills `target` and restarts any killed agent, as systemd would. Returns a description of the affected nodes.
 pub(crate) fn kill(forest: &mut Forest, victim: Victim, random: &mut StdRng) -> String {
     let count = forest.nodes.len();
     let one = random.random_range(0..count);

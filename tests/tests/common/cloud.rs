@@ -63,7 +63,7 @@ pub(crate) fn all_is_there_once(cloud: &Cloud, nodes: usize) {
     // A killed command may leave an unused subaccount, which stays until the node is removed.
     assert!(
         told.len() == nodes && told.is_subset(&accounts),
-        "each node has its own: {told:?}, {accounts:?}"
+        "each node must have its own sub-account: {told:?}, {accounts:?}"
     );
     let firewalls = world.all("firewalls");
     assert_eq!((firewalls.len(), &firewalls[0]["name"]), (1, &"morpheus-grove".into()));
@@ -79,7 +79,7 @@ pub(crate) fn all_is_there_once(cloud: &Cloud, nodes: usize) {
     let mut programs: Vec<_> =
         fs::read_dir(cloud.share().join("bin")).unwrap().map(|file| file.unwrap().file_name()).collect();
     programs.retain(|name| name != ".DAV");
-    assert_eq!(programs.len(), 2, "agent and engine: {programs:?}");
+    assert_eq!(programs.len(), 2, "expected only the agent and engine binaries: {programs:?}");
 }
 
 /// Returns the node ids in a report.

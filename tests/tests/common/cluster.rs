@@ -18,7 +18,7 @@ use tempfile::TempDir;
 #[track_caller]
 pub(crate) fn until_went_on(node: &Node) {
     until_value(
-        &format!("the engine of {} was not restarted", node.id),
+        &format!("{} reports zero engine restarts", node.id),
         || node.health()["engine"]["restarts"].as_u64(),
         |restarts| *restarts == Some(0),
     );
@@ -85,14 +85,14 @@ impl Forest {
         let size = if count < 3 { count + 1 } else { count };
         // Each node gets its own timeout.
         for joined in 1..=count {
-            until(&format!("{joined} of {count} follow a leader"), || {
+            until(&format!("{joined} of {count} nodes have a meta leader"), || {
                 let follows = |node: &&Node| node.check("nats:jetstream")["status"] == "pass";
                 (self.nodes.iter().filter(follows).count() >= joined).then_some(())
             });
         }
         for node in &self.nodes {
             until_value(
-                &format!("{} is well in a group of {size}", node.id),
+                &format!("{} is healthy in a meta group of {size} servers", node.id),
                 || node.health(),
                 |health| {
                     let group = &health["checks"]["nats:jetstream"][0]["observedValue"];
@@ -100,7 +100,7 @@ impl Forest {
                 },
             );
         }
-        until("all follow one and the same leader", || {
+        until("all nodes report the same meta leader", || {
             let leader = |node: &Node| {
                 let told = http::get((node.ip, 8222).into(), "/jsz").ok()?.json();
                 Some(told["meta_cluster"]["leader"].as_str()?.to_owned())
@@ -108,12 +108,12 @@ impl Forest {
             let leaders: Option<BTreeSet<String>> = self.nodes.iter().map(leader).collect();
             (leaders?.len() == 1).then_some(())
         });
-        until("the witness is recorded where it is needed", || {
+        until("the cluster record has a witness exactly if there are fewer than three nodes", || {
             let witness = &self.record()["witness"];
             (witness.is_null() == (count >= 3)).then_some(())
         });
         let keeps = |node: &Node| node.processes().iter().any(|(_, line)| line.contains("witness.conf"));
-        until("a witness runs where it is needed", || {
+        until("a witness runs exactly if there are fewer than three nodes", || {
             let witnesses = self.nodes.iter().filter(|node| keeps(node)).count();
             (witnesses == usize::from(count < 3)).then_some(())
         });
@@ -153,7 +153,7 @@ impl Forest {
     #[track_caller]
     pub(crate) fn until_restarted(&self, before: &[(usize, u32)]) {
         for (at, pid) in before {
-            until("another engine runs", || {
+            until("the engine has a new pid", || {
                 let now = self.nodes[*at].health()["engine"]["pid"].as_u64()?;
                 (now != u64::from(*pid)).then_some(())
             });

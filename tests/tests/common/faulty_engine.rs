@@ -19,7 +19,7 @@ pub(crate) fn real(path: &Path) {
     programs::copy(&nats::server(), path);
 }
 
-/// Starts a node with a private engine binary, which `with` prepares. Returns the node and the binary's path.
+/// Starts a node with a private engine binary, which `prepare` writes. Returns the node and the binary's path.
 pub(crate) fn grove(with: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("engine");

@@ -89,7 +89,7 @@ impl Laptop {
     /// Returns the node ids from `status`, after waiting until every server's meta group has one peer per node.
     pub(crate) fn members(&self, forest: &str) -> Vec<String> {
         // A node that just joined may still be catching up.
-        let status = until("the forest is well", || {
+        let status = until("the forest is healthy", || {
             let (code, status) = self.run(&["status", forest]);
             (code == Some(0)).then_some(status)
         });
@@ -97,7 +97,7 @@ impl Laptop {
         for node in nodes {
             let jsz = format!("{}:8222", node["ip"].as_str().unwrap()).parse().unwrap();
             // The witness leaves once all real nodes are there.
-            until("the meta group is the nodes", || {
+            until("the meta group has one peer per node", || {
                 let answer = http::get(jsz, "/jsz").ok()?.json();
                 (answer["meta_cluster"]["cluster_size"] == nodes.len()).then_some(())
             });
@@ -111,7 +111,7 @@ impl Laptop {
         let is_well = |(code, status): &(Option<i32>, Value)| {
             *code == Some(0) && status["nodes"].as_array().unwrap().len() == count
         };
-        until_value("the forest is well", || self.run(&["status", forest]), is_well);
+        until_value("the forest is healthy", || self.run(&["status", forest]), is_well);
     }
 
     pub(crate) fn processes(&self) -> Vec<(u32, String)> {
@@ -128,7 +128,7 @@ impl Laptop {
     /// Asserts that the engines still have the pids in `before`.
     #[track_caller]
     pub(crate) fn went_on(&self, before: &[Value]) {
-        assert_eq!(self.engines(), before, "a server was restarted");
+        assert_eq!(self.engines(), before, "an engine was restarted");
     }
 
     pub(crate) fn addresses(&self, forest: &str, port: u16) -> Vec<SocketAddr> {
@@ -155,8 +155,8 @@ impl Laptop {
             let message = told["error"]["message"].as_str().unwrap_or_default();
             *code == Some(4) && message.contains(&format!("{node} did not come back"))
         };
-        let upgrade = || self.run(&["upgrade", "grove", "--engine", &engine, "--timeout", seconds]);
-        until_value(&format!("{node} does not come back"), upgrade, is_it).1
+        let upgrade = || self.run(&["upgrade", "grove", "--engine-binary", &engine, "--timeout", seconds]);
+        until_value(&format!("the upgrade reports that {node} did not become healthy again"), upgrade, is_it).1
     }
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn names(forest: &str, range: std::ops::RangeInclusive<usize>) -> Vec
 #[track_caller]
 pub(crate) fn kill(laptop: &Laptop, part: &str) {
     let all = || laptop.processes().into_iter().filter(|(_, line)| line.contains(part)).collect::<Vec<_>>();
-    until("they are dead", || {
+    until("all matching processes have exited", || {
         let left = all();
         // Kill on every iteration, because an agent may just have started a child.
         left.iter().for_each(|(pid, _)| signal(*pid, Signal::KILL));

@@ -63,10 +63,10 @@ fn poll(path: &Path, stop: &AtomicBool) -> usize {
     while !stop.load(Ordering::Relaxed) {
         match fs::read_to_string(path) {
             Ok(text) => {
-                serde_json::from_str::<Value>(&text).unwrap_or_else(|err| panic!("torn ({err}): {text:?}"));
+                serde_json::from_str::<Value>(&text).unwrap_or_else(|err| panic!("read a partly written registry ({err}): {text:?}"));
                 reads += 1;
             }
-            Err(err) => assert!(reads == 0, "the registry vanished: {err}"),
+            Err(err) => assert!(reads == 0, "the registry file disappeared: {err}"),
         }
     }
     reads

@@ -43,7 +43,7 @@ impl Standalone {
 
     pub(crate) fn stop(mut self) {
         self.running.signal(Signal::TERM);
-        until("the old server ends", || (!self.running.runs()).then_some(()));
+        until("the standalone server has exited", || (!self.running.runs()).then_some(()));
     }
 }
 
@@ -154,7 +154,7 @@ pub(crate) async fn usable(js: Context, size: Size) {
     let objects = js.get_object_store("files").await.unwrap();
     let mut found = Vec::new();
     objects.get("image").await.unwrap().read_to_end(&mut found).await.unwrap();
-    assert!(found == object(size), "{} bytes", found.len());
+    assert!(found == object(size), "the restored object differs from the original ({} bytes read)", found.len());
     // Consumers resume at their previous position.
     let jobs = js.get_stream("jobs").await.unwrap();
     let worker: consumer::PullConsumer = jobs.get_consumer("worker").await.unwrap();
@@ -184,7 +184,7 @@ pub(crate) fn node_with_store_of(
 }
 
 pub(crate) fn take_over(node: &Node, args: &[&str]) -> (Option<i32>, Value) {
-    let output = node.run(&[&["take-over", "--json"], args].concat());
+    let output = node.run(&[&["import-store", "--json"], args].concat());
     let told = serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{err}: {output:?}"));
     (output.status.code(), told)
 }
@@ -213,7 +213,7 @@ pub(crate) fn refused(node: &Node, args: &[&str], reason: &str) -> String {
 pub(crate) fn whole(node: &Node, before: &BTreeMap<String, Vec<String>>, size: Size) {
     let client = Client::connect(&[node.client_address()]);
     // Consumers are restored shortly after their stream.
-    until_value(&format!("all is as it was: {before:#?}"), || client.run(contents), |now| now == before);
+    until_value(&format!("the store matches its earlier summary: {before:#?}"), || client.run(contents), |now| now == before);
     client.run(|js| usable(js, size));
 }
 

@@ -45,7 +45,7 @@ pub(crate) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::Ran
     let batch = worker.fetch().max_messages(count).expires(Duration::from_secs(10));
     let mut messages = batch.messages().await.unwrap();
     for number in numbers {
-        let message = messages.next().await.expect("one more").unwrap();
+        let message = messages.next().await.expect("the work queue has too few messages").unwrap();
         assert_eq!(message.payload, number.to_string().as_bytes());
         message.double_ack().await.unwrap();
     }
@@ -82,7 +82,7 @@ pub(crate) fn furnish(node: &Node, stream: &'static str) {
         ..stream::Config::default()
     };
     // Under load, a server that has just started sometimes rejects the request.
-    until("the stream is made", || {
+    until("the stream is created", || {
         client.run(async |jetstream| jetstream.create_stream(config.clone()).await.ok().map(drop))
     });
     client.run(async |jetstream| put(&jetstream, stream, "1").await);
@@ -110,5 +110,5 @@ pub(crate) fn orders(client: &Client) {
 pub(crate) fn none_lost(client: &Client, acknowledged: &[u64]) {
     let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
     let lost: Vec<_> = acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "acknowledged and gone");
+    assert_eq!(lost, [&0; 0], "acknowledged messages are missing from the stream");
 }

@@ -19,7 +19,7 @@ fn founder_lost_remedy_resets_a_forest_that_lost_its_store() {
     assert_eq!(grove.stop(), Some(0));
     let words = Reason::FounderLost.remedy();
     for name in SHARED.iter().chain(&KEPT) {
-        assert!(words.contains(name), "{name} is to be removed: {words}");
+        assert!(words.contains(name), "the remedy should mention {name}: {words}");
     }
     fs::remove_dir_all(grove.path("jetstream")).unwrap();
     for name in SHARED {
@@ -36,7 +36,7 @@ fn founder_lost_remedy_resets_a_forest_that_lost_its_store() {
     let health = grove.until_pass();
     assert_eq!(
         health["checks"]["nats:jetstream"][0]["observedValue"], 2,
-        "a new group, with its own witness"
+        "expected a new meta group of the node and its witness"
     );
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);

@@ -30,14 +30,14 @@ fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
         .map(|n| node(&format!("grove-node-{n}"), &server).registry(&registry).impatient(5000).start())
         .collect();
     let all: Vec<String> = (1..=4).map(|n| format!("grove-node-{n}")).collect();
-    until_value("all four are registered", || ids(&registry), |ids| ids.as_ref() == Some(&all));
+    until_value("all four nodes are registered", || ids(&registry), |ids| ids.as_ref() == Some(&all));
     for node in &nodes {
-        until("its entry stands", || (node.check("registry:entry")["status"] == "pass").then_some(()));
+        until("the registry:entry check passes", || (node.check("registry:entry")["status"] == "pass").then_some(()));
     }
 
     let good = fs::read(&registry).unwrap();
     let bad = damage(&good);
-    until("it is put aside", || {
+    until("the corrupt registry is quarantined", || {
         let is_whole = ids(&registry).as_ref() == Some(&all);
         if !quarantined(share.path()).is_empty() {
             return Some(());
@@ -49,16 +49,16 @@ fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
         None
     });
     // The health check may already have recovered, so search the event log.
-    until("somebody says so", || {
+    until("a node reports the corrupt or missing registry", || {
         let said = |node: &Node| {
             let events = node.get("/events").map_or(String::new(), |answer| answer.body);
             events.contains("registry_corrupt") || events.contains("registry_missing")
         };
         nodes.iter().any(said).then_some(())
     });
-    until_value("the last good copy is back", || ids(&registry), |ids| ids.as_ref() == Some(&all));
+    until_value("the registry is restored from the last good copy", || ids(&registry), |ids| ids.as_ref() == Some(&all));
     let copies = quarantined(share.path());
-    assert_eq!(copies.len(), 1, "quarantined once: {copies:?}");
+    assert_eq!(copies.len(), 1, "expected exactly one quarantined file: {copies:?}");
     assert_eq!(fs::read(&copies[0]).unwrap(), bad);
     for node in &nodes {
         let check = node.until_reason("registry:entry", "registry_quarantined");
@@ -67,10 +67,10 @@ fn broken_by(damage: impl Fn(&[u8]) -> Vec<u8>) {
     }
     fs::remove_file(&copies[0]).unwrap();
     for node in &mut nodes {
-        until("it passes again", || (node.check("registry:entry")["status"] == "pass").then_some(()));
+        until("the registry:entry check passes again", || (node.check("registry:entry")["status"] == "pass").then_some(()));
         assert_eq!(node.stop(), Some(0));
     }
-    assert_eq!(quarantined(share.path()).len(), 0, "nobody quarantined it once more");
+    assert_eq!(quarantined(share.path()).len(), 0, "the registry was quarantined a second time");
 }
 
 #[test]
@@ -107,6 +107,6 @@ fn corrupt_registry_is_left_untouched_without_a_last_good_copy() {
     grove.until_reason("registry:entry", "registry_no_copy");
     assert_eq!(fs::read_to_string(&grove.registry).unwrap(), "{\"nodes\": ");
     fs::write(&grove.registry, "{}").unwrap();
-    until("it registers", || (grove.check("registry:entry")["status"] == "pass").then_some(()));
+    until("the node registers", || (grove.check("registry:entry")["status"] == "pass").then_some(()));
     assert_eq!(grove.stop(), Some(0));
 }

@@ -60,18 +60,18 @@ fn crash_loop_is_reported_with_exit_code_and_log_tail() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_that_ignores_sigterm_is_reported_and_killed() {
-    let (mut node, engine) = grove(|path| script(path, "trap '' TERM; echo deaf; while :; do sleep 1; done"));
-    until("the engine runs", || tail(&node).contains("deaf").then_some(()));
+    let (mut node, engine) = grove(|path| script(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done"));
+    until("the engine is running", || tail(&node).contains("ignoring-sigterm").then_some(()));
     let pid = node.engine_pid();
     // Removing the node makes the agent stop the engine while the agent itself keeps running.
-    let registry = until("its entry is written", || {
+    let registry = until("the node's registry entry is written", || {
         fs::read_to_string(&node.registry).ok().filter(|text| text.contains("grove-node-1"))
     });
     let mut json: serde_json::Value = serde_json::from_str(&registry).unwrap();
     json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
     fs::write(&node.registry, json.to_string()).unwrap();
     node.until_reason("engine:process", "engine_ignores_term");
-    until("it was killed", || (!process::runs(pid)).then_some(()));
+    until("the engine is killed", || (!process::runs(pid)).then_some(()));
     node.until_reason("engine:process", "removed");
     // Undo the removal.
     json["forests"]["grove"].as_object_mut().unwrap().remove("removed");
@@ -79,7 +79,7 @@ fn engine_that_ignores_sigterm_is_reported_and_killed() {
     let marker = node.path("state/removed");
     fs::remove_file(&marker).unwrap();
     // Wait until the script has installed its trap. Before that, SIGTERM would stop it immediately.
-    until("it runs again, and is deaf again", || {
+    until("a new engine runs and ignores SIGTERM", || {
         // If the agent read the registry just before the change, it may write the removal marker again.
         let _ = fs::remove_file(&marker);
         let pid = node.health()["engine"]["pid"].as_u64()?;
@@ -90,9 +90,9 @@ fn engine_that_ignores_sigterm_is_reported_and_killed() {
     // The engine is also killed at agent shutdown. Until then the agent keeps responding and reports that it is
     // stopping.
     node.signal(Signal::TERM);
-    until_value("it says that it stops", || node.health()["step"].clone(), |step| step == "stopping");
+    until_value("/health reports the step `stopping`", || node.health()["step"].clone(), |step| step == "stopping");
     until_value(
-        "its engine's check says so",
+        "the engine:process check reports the stop",
         || node.check("engine:process"),
         |check| check["reason"] == "engine_stopped" || check["reason"] == "engine_ignores_term",
     );
@@ -126,10 +126,10 @@ fn foreign_server_on_the_monitoring_port_is_not_mistaken_for_the_engine() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).prepare();
     let mut command = std::process::Command::new(&server);
-    command.args(["-a", &grove.ip.to_string(), "-p", "4999", "-m", "8222", "--name", "stranger"]);
+    command.args(["-a", &grove.ip.to_string(), "-p", "4999", "-m", "8222", "--name", "foreign"]);
     let mut stranger = command.stderr(std::process::Stdio::null()).spawn().unwrap();
     let monitor = (grove.ip, 8222).into();
-    until("the stranger answers", || forest_tests::http::get(monitor, "/varz").ok());
+    until("the foreign server responds", || forest_tests::http::get(monitor, "/varz").ok());
     grove.start();
     grove.until_reason("engine:process", "engine_port_taken");
     assert_ne!(grove.check("nats:server")["status"], "pass");

@@ -73,7 +73,7 @@ fn env_values_reach_the_engine_and_do_not_leak() {
         let output = grove.run(command);
         has_none(&format!("{command:?}"), &String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
     }
-    until("its words are followed", || grove.log().contains("given: *** *** ***").then_some(()));
+    until("the agent logs the engine's output with secrets redacted", || grove.log().contains("given: *** *** ***").then_some(()));
     has_none("the agent's log", &grove.log());
     for (pid, command) in grove.processes() {
         has_none("a command line", &command);
@@ -83,7 +83,7 @@ fn env_values_reach_the_engine_and_do_not_leak() {
     }
     for name in files_with(grove.dir.path(), &ALL) {
         let mode = fs::metadata(&name).unwrap().permissions().mode();
-        assert_eq!(mode & 0o077, 0, "{name} can be read by others");
+        assert_eq!(mode & 0o077, 0, "{name} is readable by other users");
     }
 }
 
@@ -106,7 +106,7 @@ fn changed_env_needs_a_restart_and_a_world_readable_env_file_is_rejected() {
     fs::set_permissions(grove.path("engine.env"), Permissions::from_mode(0o644)).unwrap();
     let check = grove.until_reason("engine:process", "engine_env");
     assert!(check["output"].as_str().unwrap().contains("chmod 600"), "{check:#}");
-    assert_eq!((&check["status"], grove.engine_pid()), (&"warn".into(), newer), "it serves on");
+    assert_eq!((&check["status"], grove.engine_pid()), (&"warn".into(), newer), "the running engine should be kept");
     fs::set_permissions(grove.path("engine.env"), Permissions::from_mode(0o600)).unwrap();
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));

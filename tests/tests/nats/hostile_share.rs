@@ -84,7 +84,7 @@ fn put_in_place_of(name: &str) {
         assert_eq!(grove.engine_pid(), engine, "{told}");
     }
     let taken = process::peak_memory(grove.agent_pid()).saturating_sub(before);
-    assert!(taken < MOST_MEMORY, "{taken} KiB more than before");
+    assert!(taken < MOST_MEMORY, "the agent's peak memory grew by {taken} KiB");
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -113,7 +113,7 @@ fn engine_restarts_while_the_share_files_are_fifos() {
     }
     grove.until_reason("registry:entry", "registry_corrupt");
     process::signal(engine, Signal::KILL);
-    until_value("another engine runs", || grove.engine_pid(), |pid| *pid != engine);
+    until_value("a new engine is running", || grove.engine_pid(), |pid| *pid != engine);
     grove.until_code("/readyz", 200);
     for (path, good) in files.iter().zip(good) {
         clear(path);
@@ -140,7 +140,7 @@ fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
     entries.extend((1..=3000).map(|n| entry(format!("x-{n}"), 10_000 + n)));
     fs::write(&grove.registry, registry.to_string()).unwrap();
     let check = until_value(
-        "the rest is named",
+        "the peers:reachable check lists the ignored entries",
         || grove.check("peers:reachable"),
         |check| {
             let output = check["output"].as_str().unwrap_or_default();
@@ -152,11 +152,11 @@ fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
         let config = fs::read_to_string(grove.path("run/nats-server.conf")).unwrap_or_default();
         config.matches(&format!("{}:", other.ip)).count()
     };
-    until_value("the engine's configuration has them", routes, |routes| *routes > 0);
+    until_value("the engine's config contains routes to the new entries", routes, |routes| *routes > 0);
     assert!(routes() <= 255, "{} routes", routes());
 
     fs::write(&grove.registry, &good).unwrap();
-    until_value("they are gone from it", routes, |routes| *routes == 0);
+    until_value("the routes are removed from the engine's config", routes, |routes| *routes == 0);
     grove.until_pass();
     assert_eq!(grove.engine_pid(), engine);
     assert_eq!(grove.stop(), Some(0));

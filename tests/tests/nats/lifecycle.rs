@@ -23,7 +23,7 @@ fn single_node_converges() {
     let server = nats::server();
     let mut grove = node("grove-node-1", &server).start();
     let ready = |health: &Value| health["status"] == "pass" && health["step"] == "ready";
-    let health = until_value("it is ready", || grove.health(), ready);
+    let health = until_value("the node is ready", || grove.health(), ready);
     assert_eq!(health["engine"]["kind"], "nats-server");
     assert_eq!(health["engine"]["version"], nats::NEWEST_VERSION);
     let registry = fs::read_to_string(&grove.registry).unwrap();
@@ -50,17 +50,17 @@ fn restarted_agent_adopts_the_engine_after_sigkill() {
     let engine = grove.engine_pid();
     grove.signal(Signal::KILL);
     assert_eq!(grove.ended(), None);
-    assert!(process::runs(engine), "the engine has not noticed");
+    assert!(process::runs(engine), "the engine should survive the agent's death");
     let log = grove.path("state/log/engine.log");
     let written = fs::read_to_string(&log).unwrap();
     grove.start();
     grove.until_pass();
     assert_eq!(grove.engine_pid(), engine);
-    assert!(fs::read_to_string(&log).unwrap().starts_with(&written), "its log goes on");
+    assert!(fs::read_to_string(&log).unwrap().starts_with(&written), "the engine log should be appended to, not truncated");
     assert_eq!(grove.health()["engine"]["restarts"], 0);
     // The agent detects the exit of an adopted engine and restarts it.
     process::signal(engine, Signal::KILL);
-    let next = until("another engine runs", || {
+    let next = until("a new engine is running", || {
         grove.health()["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine))
     });
     grove.until_pass();
@@ -82,15 +82,15 @@ fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
     let (agent, engine) = (grove.agent_pid(), grove.engine_pid());
     programs::copy(&agent_binary(), &binary);
     let exe = || fs::read_link(format!("/proc/{agent}/exe")).unwrap().display().to_string();
-    assert!(exe().ends_with("(deleted)"), "it runs from the file that is gone");
+    assert!(exe().ends_with("(deleted)"), "the agent should still run from the deleted binary");
     grove.signal(Signal::HUP);
-    until_value("the newer file runs", exe, |path| !path.ends_with("(deleted)"));
+    until_value("the agent runs the new binary", exe, |path| !path.ends_with("(deleted)"));
     grove.until_pass();
     assert_eq!((grove.agent_pid(), grove.engine_pid()), (agent, engine));
     // The engine is still a child of the agent, so the agent learns which signal killed it.
     process::signal(engine, Signal::KILL);
     let exit = until_value(
-        "the end is seen",
+        "the agent reports the engine's exit",
         || grove.health()["engine"]["last_exit"].clone(),
         |exit| !exit.is_null(),
     );
@@ -161,7 +161,7 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
     let (code, told) = upgrade(&agent_args);
     assert_eq!(code, Some(0), "{told:#}");
     check("upgrade", &told);
-    assert_eq!(told["pid"], before["engine"]["pid"], "the engine did not notice");
+    assert_eq!(told["pid"], before["engine"]["pid"], "upgrading the agent should not restart the engine");
     assert_eq!(fs::read_link(format!("/proc/{}/exe", grove.agent_pid())).unwrap(), agent);
     assert_eq!(sha256(&agent), newer_sha256);
     let (code, told) = upgrade(&[&agent_args[..], &engine_args[..]].concat());
@@ -176,7 +176,7 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
         config.contains("# fetched") && config.contains(&new_engine) && !config.contains(&sha256(old)),
         "{config}"
     );
-    assert_eq!(upgrade(&engine_args).1, told, "nothing is left to be done");
+    assert_eq!(upgrade(&engine_args).1, told, "repeating the upgrade should change nothing");
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -195,14 +195,14 @@ fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
         grove.start();
         let engine = grove.engine_pid();
         // The Go runtime occasionally blocks all signals for a moment.
-        until("the engine hears HUP, INT and TERM", || (blocked(engine) & 0x4003 == 0).then_some(()));
+        until("the engine has unblocked SIGHUP, SIGINT and SIGTERM", || (blocked(engine) & 0x4003 == 0).then_some(()));
         grove.signal(Signal::HUP);
         moment(Duration::from_millis(millis));
         grove.signal(Signal::TERM);
         // Send a second SIGTERM during shutdown.
         grove.signal(Signal::TERM);
-        assert_eq!(grove.ended(), Some(0), "TERM {millis} ms after HUP");
-        assert_eq!(grove.processes(), [], "TERM {millis} ms after HUP");
+        assert_eq!(grove.ended(), Some(0), "SIGTERM sent {millis} ms after SIGHUP");
+        assert_eq!(grove.processes(), [], "SIGTERM sent {millis} ms after SIGHUP");
     }
 }
 
@@ -218,12 +218,12 @@ fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
     let good = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     fs::write(grove.path("agent.yaml"), format!("{good}nonsense: 1\n")).unwrap();
     grove.signal(Signal::HUP);
-    until("the refusal is logged", || grove.log().contains("not reloading").then_some(()));
+    until("the refused reload is logged", || grove.log().contains("not reloading").then_some(()));
     fs::write(grove.path("agent.yaml"), &good).unwrap();
     fs::write(grove.path("broken"), "no executable").unwrap();
     fs::rename(grove.path("broken"), &binary).unwrap();
     grove.signal(Signal::HUP);
-    until("the second refusal is logged", || {
+    until("the second refused reload is logged", || {
         (grove.log().matches("not reloading").count() == 2).then_some(())
     });
     let events = grove.get("/events").unwrap().body;
@@ -244,7 +244,7 @@ fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
     assert!(stderr.contains(&format!("pid {}", grove.agent_pid())), "{stderr}");
     // The second agent is still refused after the first has re-executed itself.
     grove.signal(Signal::HUP);
-    until("it has reloaded", || grove.log().contains("took over").then_some(()));
+    until("the agent has reloaded", || grove.log().contains("took over").then_some(()));
     assert_eq!(grove.run(&["run"]).status.code(), Some(1));
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));
@@ -268,7 +268,7 @@ fn reload_reports_restart_needed_when_the_engine_config_changed() {
         let answer: Value = serde_json::from_slice(&check.stdout).unwrap();
         answer["steps"].as_array().unwrap().iter().find(|step| step["name"] == "engine").unwrap().clone()
     };
-    until_value("the worst of the fatal checks is told", engine_step, |step| {
+    until_value("`check` reports the most severe failing health check", engine_step, |step| {
         step["reason"] == "nats_unreachable"
     });
     // A restart applies the new config.
@@ -291,7 +291,7 @@ fn event_stream_delivers_events_as_they_happen() {
     stream.write_all(b"GET /events?follow HTTP/1.1\r\nHost: grove\r\n\r\n").unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "content-type: text/event-stream"));
-    assert!(lines.any(|line| line.starts_with(':')), "it begins at once");
+    assert!(lines.any(|line| line.starts_with(':')), "the event stream should start with a comment line");
     process::signal(grove.engine_pid(), Signal::KILL);
     let heard = lines.find(|line| line.contains("\"step\":\"engine:process\"")).unwrap();
     let event: Value = serde_json::from_str(heard.strip_prefix("data: ").unwrap()).unwrap();
@@ -309,14 +309,14 @@ fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
     fs::remove_file(grove.path("node-info.json")).unwrap();
     fs::create_dir(grove.path("node-info.json")).unwrap();
     let check = grove.until_reason("engine:process", "node_info_write");
-    assert_eq!(check["status"], "warn", "the engine goes on");
+    assert_eq!(check["status"], "warn", "the engine should keep running");
     let mut json: Value = serde_json::from_str(&fs::read_to_string(&grove.registry).unwrap()).unwrap();
     json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
     fs::write(&grove.registry, json.to_string()).unwrap();
     let check = grove.until_reason("engine:process", "removed");
     let output = check["output"].as_str().unwrap();
     assert!(output.contains("forest-agent rejoin"), "{output}");
-    until("the engine is gone", || (!process::runs(engine)).then_some(()));
+    until("the engine has stopped", || (!process::runs(engine)).then_some(()));
     // Any node can mark any other as removed. `leave` must therefore report that no data was evacuated, because callers
     // use it to decide whether the machine can be destroyed.
     let told: Value = serde_json::from_slice(&grove.run(&["leave", "--json"]).stdout).unwrap();
@@ -338,8 +338,8 @@ fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {
     grove.start();
     grove.until_reason("engine:process", "data_dir");
     process::signal(engine, Signal::KILL);
-    until("it is gone", || (!process::runs(engine)).then_some(()));
-    until("its end is known", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
+    until("the engine process has exited", || (!process::runs(engine)).then_some(()));
+    until("the agent reports the engine's exit", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
     // Wait for twice the first restart delay, so that a start attempt fails for lack of a command.
     moment(Duration::from_secs(3));
     fs::remove_file(grove.path("jetstream")).unwrap();

@@ -24,7 +24,7 @@ struct Server {
 }
 
 impl Server {
-    /// Starts a server that accepts at most `clients` connections.
+    /// Starts a server that accepts at most `max_connections` connections.
     fn start(clients: usize) -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), ports::claim());
         let (at, config) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
@@ -43,10 +43,10 @@ async fn connect(at: SocketAddr) -> Api {
             }
         }
     };
-    timeout(PATIENCE, tries).await.expect("the server takes clients")
+    timeout(PATIENCE, tries).await.expect("the server should accept connections")
 }
 
-/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `words`. Returns
+/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `description`. Returns
 /// the second error and the subjects of all requests.
 async fn remove(words: &str) -> (String, Vec<String>) {
     let server = Server::start(10);
@@ -69,7 +69,7 @@ async fn remove(words: &str) -> (String, Vec<String>) {
     };
     let error = tokio::select! {
         error = tries => error,
-        () = leads => panic!("the server has ended"),
+        () = leads => panic!("the server closed the connection"),
     };
     (error.to_string(), asked)
 }
@@ -90,7 +90,7 @@ async fn other_peer_remove_errors_are_returned_without_a_step_down() {
     assert!(error.contains("temporarily unavailable"), "{error}");
 }
 
-/// Returns whether the cached client reconnects after a request times out, on a server limited to `clients`
+/// Returns whether the cached client reconnects after a request times out, on a server limited to `max_connections`
 /// connections.
 async fn is_another_after_silence(clients: usize) -> bool {
     let (server, mut link) = (Server::start(clients), Link::default());

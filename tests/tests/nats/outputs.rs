@@ -43,7 +43,7 @@ fn all_agent_json_output_matches_its_schema() {
     check("error", &printed(&grove, &["status"]));
 
     grove.start();
-    until_value("it answers", || grove.health(), |health| !health.is_null());
+    until_value("the agent responds on /health", || grove.health(), |health| !health.is_null());
     check_endpoints(&grove);
     grove.until_pass();
     check_endpoints(&grove);
@@ -59,7 +59,7 @@ fn all_agent_json_output_matches_its_schema() {
 
     forest_tests::process::signal(grove.engine_pid(), Signal::KILL);
     let ill =
-        until_value("the exit shows", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
+        until_value("/health reports the engine's exit", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
     check("health", &ill);
     check_endpoints(&grove);
     assert_eq!(grove.stop(), Some(0));
@@ -84,14 +84,14 @@ fn livez_schema_rejects_invalid_documents() {
 
 fn metrics_are_those_of_health(node: &Node) {
     // Under load, a healthy node may briefly fail a check.
-    let (answer, health) = until("both say that all is well", || {
+    let (answer, health) = until("/metrics and /health both report a healthy node", || {
         let (answer, health) = (node.get("/metrics")?, node.health());
         let passes = parse(&answer.body).get("forest_agent_health_status") == Some(&0.0);
         (passes && health["status"] == "pass").then_some((answer, health))
     });
     assert!(answer.head.contains("application/openmetrics-text; version=1.0.0"), "{}", answer.head);
     let found = parse(&answer.body);
-    let value = |name: &str| *found.get(name).unwrap_or_else(|| panic!("no {name} in {}", answer.body));
+    let value = |name: &str| *found.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", answer.body));
     for (check, status) in health["checks"].as_object().unwrap() {
         assert_eq!(status[0]["status"], "pass");
         assert_eq!(value(&format!("forest_agent_check_status{{check=\"{check}\"}}")), 0.0);
@@ -126,7 +126,7 @@ fn metrics_are_those_of_health(node: &Node) {
 /// Parses OpenMetrics text and returns the samples, keyed by name and labels. As the specification requires, HELP and
 /// TYPE must precede the samples of each family, and the text must end with the EOF marker.
 fn parse(text: &str) -> BTreeMap<String, f64> {
-    let body = text.strip_suffix("# EOF\n").expect("the end is marked");
+    let body = text.strip_suffix("# EOF\n").expect("the metrics should end with `# EOF`");
     let (mut families, mut samples) = (BTreeMap::<&str, (bool, bool)>::new(), BTreeMap::new());
     for line in body.lines() {
         if let Some(told) = line.strip_prefix("# ") {
@@ -144,7 +144,7 @@ fn parse(text: &str) -> BTreeMap<String, f64> {
         let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
         let bare = name.split('{').next().unwrap();
         let family = bare.trim_end_matches("_total").trim_end_matches("_info");
-        assert_eq!(families.get(family), Some(&(true, true)), "HELP and TYPE come before {line}");
+        assert_eq!(families.get(family), Some(&(true, true)), "HELP and TYPE should precede {line}");
         let value = value.parse().unwrap_or_else(|err| panic!("{line}: {err}"));
         assert!(samples.insert(name.to_owned(), value).is_none(), "twice: {line}");
     }

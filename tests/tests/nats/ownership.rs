@@ -40,7 +40,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         done(&["init"]);
         let mut set = command(&["config", "set", "secrets.hetzner_api_token"]);
         let mut set = set.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-        set.stdin.take().unwrap().write_all(b"t0ken-of-the-laptop\n").unwrap();
+        set.stdin.take().unwrap().write_all(b"t0ken-of-the-cli\n").unwrap();
         assert!(set.wait().unwrap().success());
         let engine = home.path().join("nats-server");
         programs::copy(&nats::server(), &engine);
@@ -51,7 +51,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.json")).unwrap();
         let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
         assert!(secrets.len() >= 2, "{}", secrets.len());
-        secrets.push("t0ken-of-the-laptop".to_owned());
+        secrets.push("t0ken-of-the-cli".to_owned());
         let count = owned::check(home.path(), &secrets);
         assert!(count > 40, "{count}");
         done(&["teardown", "grove", "--yes"]);

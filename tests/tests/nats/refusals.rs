@@ -16,10 +16,10 @@ fn invalid_config_fails_every_command_without_creating_files() {
         let output = grove.run(&[command]);
         assert_eq!(output.status.code(), Some(78), "{command}");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(stderr.trim_end().lines().count(), 1, "{command}: one message: {stderr}");
+        assert_eq!(stderr.trim_end().lines().count(), 1, "{command}: expected exactly one error line: {stderr}");
         assert!(stderr.contains("agent.yaml:") && !stderr.contains("hunter2"), "{command}: {stderr}");
         assert!(output.stdout.is_empty());
-        assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "{command} made something");
+        assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "{command} created files");
     }
 }
 
@@ -60,13 +60,13 @@ fn status_without_an_agent_says_how_to_start_one() {
 #[ignore = "needs nats-server: make test"]
 fn status_fails_and_names_the_node_when_another_agent_responds() {
     let other = node("grove-node-2", &nats::server()).start();
-    until("the other answers", || other.get("/livez"));
+    until("the other node's agent responds", || other.get("/livez"));
     let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let health = |ip| format!("health: \"{ip}:8223\"");
     fs::write(grove.path("agent.yaml"), config.replace(&health(grove.ip), &health(other.ip))).unwrap();
     // Retry, because a response that takes more than two seconds is reported as a timeout.
-    let output = until("the other is heard", || {
+    let output = until("`status` reaches the other node's agent", || {
         let output = grove.run(&["status"]);
         (!String::from_utf8_lossy(&output.stderr).contains("no answer within")).then_some(output)
     });
@@ -106,7 +106,7 @@ fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
     };
     let (code, answer) = checked(&grove);
     assert_eq!((code, &answer["status"]), (Some(0), &"would_change".into()), "{answer:#}");
-    assert!(!grove.path("state").exists(), "a look makes nothing");
+    assert!(!grove.path("state").exists(), "`check` should not create the state directory");
     let begun = Instant::now();
     grove.start();
     grove.until_pass();
@@ -114,9 +114,9 @@ fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
     let is_slow = begun.elapsed() > Duration::from_secs(20);
     let warnings: Vec<String> =
         grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
-    assert!(is_slow || warnings.is_empty(), "a healthy start wakes nobody: {warnings:#?}");
+    assert!(is_slow || warnings.is_empty(), "a healthy start should log no warnings: {warnings:#?}");
     until_value(
-        "check finds nothing to do",
+        "`check` reports no pending changes",
         || checked(&grove),
         |(code, answer)| *code == Some(0) && answer["status"] == "ok",
     );
@@ -156,5 +156,5 @@ fn check_covers_every_step_and_creates_no_files() {
     assert_eq!(of("binaries")["status"], "would_fail");
     assert_eq!(of("binaries")["reason"], "engine_missing");
     assert_eq!(of("registry")["status"], "would_change");
-    assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "check made something");
+    assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "`check` created files");
 }

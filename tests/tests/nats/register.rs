@@ -86,7 +86,7 @@ fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
     {
         assert!(
             text.contains(kept) || text.contains(&kept.replace("1e400", "1e+400")),
-            "{kept} is lost: {text}"
+            "{kept} is missing from the registry: {text}"
         );
     }
     let keys: Vec<_> = registrars.read().as_object().unwrap().keys().cloned().collect();

@@ -23,7 +23,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const ROGUES: [&str; 4] =
     ["no password", "no certificate", "another forest's certificate", "an old certificate"];
 
-/// Returns the TLS lines of the rogue server's `cluster` block for the case `what`.
+/// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
 fn shows(what: &str, record: &Record, ip: IpAddr, dir: &Path) -> String {
     let (authority, now) = (record.authority.as_ref().unwrap(), Timestamp::now());
     match what {
@@ -78,7 +78,7 @@ fn server_without_a_valid_password_and_certificate_cannot_join() {
         let before = refused();
         let mut rogue = start(&server, &grove, what, ip);
         // Both the engine and the witness must reject it.
-        until(&format!("{what}: it is turned away at both ports"), || {
+        until(&format!("the engine and the witness both reject the rogue server ({what})"), || {
             refused().iter().zip(&before).all(|(now, before)| now != before).then_some(())
         });
         let id = http::get((ip, 8222).into(), "/varz").unwrap().json();
@@ -88,7 +88,7 @@ fn server_without_a_valid_password_and_certificate_cannot_join() {
         signal(rogue.id(), Signal::KILL);
         rogue.wait().unwrap();
         assert!(!routes.contains(&id), "{what}: {routes}");
-        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{what}: the node and its witness: {meta:#}");
+        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{what}: the meta group should have only the node and its witness: {meta:#}");
     }
     grove.until_pass();
     assert_eq!(grove.stop(), Some(0));
@@ -121,7 +121,7 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    until("it listens", || http::get((ip, 8222).into(), "/varz").ok());
+    until("the rogue server responds on its monitoring port", || http::get((ip, 8222).into(), "/varz").ok());
 
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
     let entry = json!({"id": "grove-node-2", "ip": ip, "forest_id": "grove"});
@@ -130,7 +130,7 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     fs::write(&new, registry.to_string()).unwrap();
     fs::rename(&new, &grove.registry).unwrap();
 
-    until("the server says why it does not join that one", || {
+    until("the engine logs the certificate's address mismatch", || {
         let log = fs::read_to_string(grove.path("state/log/engine.log")).unwrap();
         log.contains(&format!("certificate is valid for {another}, not {ip}")).then_some(())
     });

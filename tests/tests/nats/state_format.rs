@@ -89,7 +89,7 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["error"]["reason"], "state_format", "{output:?}");
     assert!(result["error"]["message"].as_str().unwrap().contains("reads only format 9"), "{result:#}");
-    assert_eq!(fs::read_link(&running_binary).unwrap(), installed, "the binary was replaced");
+    assert_eq!(fs::read_link(&running_binary).unwrap(), installed, "the installed agent binary was replaced");
     assert!(!grove.path("forest-agent.new").exists());
 
     // A package manager replaces the file and reloads the agent.
@@ -115,7 +115,7 @@ fn unknown_format_on_the_share_is_reported_and_the_server_keeps_running() {
     for file in ["share/registry.json", "share/secrets/grove.json"] {
         let path = grove.path(file);
         let server_pid = grove.engine_pid();
-        let original = until("the agent reports the format", || {
+        let original = until("the agent reports the unknown format", || {
             // The agent may be in the middle of an update that replaces this write.
             let is_reported = grove.check("registry:entry")["reason"] == "share_format";
             let current = fs::read_to_string(&path).unwrap();

@@ -41,7 +41,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let (mut grove, engine, client) = planted(&new);
-    until("the entry tells who wrote the store", || {
+    until("the registry entry records the engine version", || {
         fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
     });
     programs::copy(&old, &engine);
@@ -56,7 +56,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     assert!(code == Some(1) && seen.to_string().contains("engine_downgrade"), "{seen:#}");
     let pid = grove.engine_pid();
     process::signal(pid, Signal::KILL);
-    let check = until("it is not started again", || {
+    let check = until("the agent refuses to start the older engine", || {
         let check = grove.check("engine:process");
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(check)
     });
@@ -65,7 +65,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     assert_eq!(grove.stop(), Some(0));
     fs::remove_file(grove.path("state/engine-version.json")).unwrap();
     grove.start();
-    until("it is not started by the next agent", || {
+    until("the restarted agent refuses to start the older engine", || {
         let check = grove.check("engine:process");
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(())
     });

@@ -35,7 +35,7 @@ fn witness_binary_is_downloaded_and_started() {
         for made in ["bin", "jetstream", "run", "share", "state", "node-info.json"] {
             assert!(owned::check(&grove.path(made), &[]) > 0, "{made}");
         }
-        assert_eq!(health["checks"]["nats:jetstream"][0]["observedValue"], 2, "engine and witness");
+        assert_eq!(health["checks"]["nats:jetstream"][0]["observedValue"], 2, "the meta group should have the engine and the witness");
         assert_eq!(fs::read(grove.path("bin/witness")).unwrap(), bytes);
     });
 }
@@ -45,7 +45,7 @@ fn witness_binary_is_downloaded_and_started() {
 fn witness_binary_with_a_wrong_checksum_is_reported_and_not_installed() {
     let grove = grove(&"0".repeat(64));
     let check = until_value(
-        "the wrong file is named",
+        "the checksum mismatch is reported",
         || grove.health()["checks"]["nats:jetstream"][0].clone(),
         |check| check["reason"] == "download_sha256",
     );

@@ -51,19 +51,20 @@ fn xtask_requires_only_dependencies_of_the_two_programs() {
 #[test]
 fn modules_import_only_from_lower_layers() {
     let drawn = drawn_floors();
-    assert!(drawn.contains_key("agent/src"), "docs/ARCHITECTURE.md draws no floors of agent/src");
+    assert!(drawn.contains_key("agent/src"), "docs/ARCHITECTURE.md lists no layers for agent/src");
     for (folder, floors) in drawn {
         let floor = |module: &str| floors.iter().position(|floor| floor.iter().any(|name| name == module));
         for file in sources() {
             let Some(module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else { continue };
             let own = floor(module).unwrap_or_else(|| {
-                panic!("{folder}/{module} has no floor: draw it in docs/ARCHITECTURE.md, above all that it imports")
+                panic!("{folder}/{module} is in no layer: add it to docs/ARCHITECTURE.md, above its imports")
             });
             for other in imports(&read(&file)).iter().filter(|other| *other != module) {
                 assert!(
                     floor(other).is_none_or(|below| below > own),
-                    "{file} imports crate::{other}, which does not stand below {module}. Move what both need to a floor below \
-                     them, or hand it over as a value; if {module} belongs higher up, draw it there in docs/ARCHITECTURE.md"
+                    "{file} imports crate::{other}, which is not in a lower layer than {module}. Move the \
+                     shared code to a lower layer or pass it in as a value; if {module} belongs in a higher \
+                     layer, move it there in docs/ARCHITECTURE.md"
                 );
             }
         }
@@ -75,7 +76,7 @@ fn files_stay_small() {
     for file in sources() {
         let limit = if file.ends_with("src/main.rs") { 60 } else { 500 };
         let lines = read(&file).lines().count();
-        assert!(lines <= limit, "{file} has {lines} lines, and {limit} are the most");
+        assert!(lines <= limit, "{file} has {lines} lines; the limit is {limit}");
     }
 }
 
@@ -91,7 +92,7 @@ fn files_are_locked_in_one_module() {
     let elsewhere =
         |line: &String| line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(LOCKS);
     let found: Vec<_> = lines_with("", "fs2::").into_iter().filter(elsewhere).collect();
-    assert_eq!(found, [""; 0], "locks belong into {LOCKS}");
+    assert_eq!(found, [""; 0], "file locking is allowed only in {LOCKS}");
 }
 
 /// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.
@@ -164,7 +165,7 @@ fn root() -> PathBuf {
 }
 
 fn read(file: &str) -> String {
-    fs::read_to_string(root().join(file)).expect("a source file, UTF-8")
+    fs::read_to_string(root().join(file)).expect("the source file should be readable UTF-8")
 }
 
 /// Returns the paths of all project files, relative to the root. Build output and installed tools are excluded.
@@ -172,16 +173,16 @@ fn files() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root().join(&folder)).expect("a folder") {
-            let entry = entry.expect("an entry");
+        for entry in fs::read_dir(root().join(&folder)).expect("the directory should be readable") {
+            let entry = entry.expect("the directory entry should be readable");
             let path = folder.join(entry.file_name());
-            let kind = entry.file_type().expect("its type");
+            let kind = entry.file_type().expect("the file type should be readable");
             if kind.is_dir()
                 && ![".git", ".tools", "dist", "target"].iter().any(|skip| path == Path::new(skip))
             {
                 folders.push(path);
             } else if kind.is_file() && path != Path::new(".git") {
-                found.insert(path.to_str().expect("a plain name").to_owned());
+                found.insert(path.to_str().expect("the path should be valid UTF-8").to_owned());
             }
         }
     }

@@ -14,7 +14,7 @@ fn root() -> PathBuf {
 fn reason_code_table_matches_the_code() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
-    let (before, _) = text.split_once(MARK).expect("docs/health.md has the mark of the table");
+    let (before, _) = text.split_once(MARK).expect("docs/health.md should contain the table marker");
     let mut due = format!("{before}{MARK}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
     for reason in Reason::ALL {
         due.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
@@ -23,7 +23,7 @@ fn reason_code_table_matches_the_code() {
         std::fs::write(&path, &due).unwrap();
     }
     let text = std::fs::read_to_string(&path).unwrap();
-    assert!(text == due, "docs/health.md is behind the code; run FOREST_WRITE_DOCS=1 make test");
+    assert!(text == due, "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 make test");
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn relative_links_in_the_docs_resolve() {
         for link in links.filter(|link| !link.is_empty() && !link.contains("://")) {
             assert!(
                 path.parent().unwrap().join(link).exists(),
-                "{} links to {link}, which is not there",
+                "{} links to {link}, which does not exist",
                 path.display()
             );
         }
@@ -51,6 +51,6 @@ fn summary_lists_every_document() {
     for entry in std::fs::read_dir(root().join("docs")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let is_chapter = name.ends_with(".md") && name != "SUMMARY.md";
-        assert!(!is_chapter || summary.contains(&format!("({name})")), "docs/SUMMARY.md lacks {name}");
+        assert!(!is_chapter || summary.contains(&format!("({name})")), "docs/SUMMARY.md does not list {name}");
     }
 }

@@ -67,7 +67,7 @@ async fn server_is_created_listed_and_deleted() {
     assert_eq!(client.server_named("grove-node-1").await.unwrap().unwrap().id, found[0].id);
     let action = client.delete_server(found[0].id).await.unwrap();
     client.ended(action, LONG).await.unwrap();
-    assert_eq!(client.delete_server(found[0].id).await.unwrap(), None, "gone already");
+    assert_eq!(client.delete_server(found[0].id).await.unwrap(), None, "a missing resource should not be an error");
     assert_eq!(fake.world().all("servers").len(), 0);
 }
 
@@ -127,7 +127,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let actions = client.detach_firewall(firewall.id, "forest=grove").await.unwrap();
     client.ended(actions, LONG).await.unwrap();
     client.delete_firewall(firewall.id).await.unwrap();
-    assert_eq!(client.detach_firewall(firewall.id, "forest=grove").await.unwrap(), [], "gone already");
+    assert_eq!(client.detach_firewall(firewall.id, "forest=grove").await.unwrap(), [], "a missing resource should not be an error");
     let group = client.create_placement_group("grove-1", &labels()).await.unwrap();
     assert_eq!(client.placement_groups("forest=grove").await.unwrap()[0].id, group.id);
     client.delete_placement_group(group.id).await.unwrap();

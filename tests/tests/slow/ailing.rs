@@ -34,12 +34,12 @@ fn all_are_there(node: &Node, publisher: Publisher) {
     let published = publisher.stop();
     let kept = Client::connect(&[node.client_address()]).run(|js| async move { numbers(&js, "kept").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-    assert!(lost.is_empty(), "of {}: {lost:?}", published.acknowledged.len());
+    assert!(lost.is_empty(), "lost out of {} messages: {lost:?}", published.acknowledged.len());
 }
 
 #[track_caller]
 fn until_another(node: &Node, pid: u32) {
-    until("another engine runs", || {
+    until("a new engine is running", || {
         let now = node.health()["engine"]["pid"].as_u64()?;
         (now != u64::from(pid)).then_some(())
     });
@@ -68,9 +68,9 @@ fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
     };
     let (engine, old) = (grove.engine_pid(), witness(&grove).unwrap());
     process::signal(old, Signal::STOP);
-    until("another witness runs", || witness(&grove).filter(|pid| *pid != old));
+    until("a new witness is running", || witness(&grove).filter(|pid| *pid != old));
     grove.until_pass();
-    assert_eq!(grove.engine_pid(), engine, "the engine was ended with its witness");
+    assert_eq!(grove.engine_pid(), engine, "restarting the witness also restarted the engine");
     assert_eq!(grove.agent_pid(), agent);
     all_are_there(&grove, publisher);
     assert_eq!(grove.stop(), Some(0));
@@ -110,7 +110,7 @@ fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
         grove.until_pass();
         let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), publish(&grove));
         disk.fill_until_said(&grove);
-        assert_eq!(grove.engine_pid(), engine, "on a full disk another would fare no better");
+        assert_eq!(grove.engine_pid(), engine, "the engine should not be restarted while the disk is full");
         disk.free();
         until_another(&grove, engine);
         assert!(said_hung(&grove));

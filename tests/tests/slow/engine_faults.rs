@@ -17,7 +17,7 @@ fn log_flood_is_reported_and_the_log_size_stays_bounded() {
     let agent = node.agent_pid();
     node.until_reason("engine:process", "engine_log_flood");
     let rotated = until_value(
-        "the log is bounded",
+        "the log size is within its limit",
         || {
             let files = fs::read_dir(node.path("state/log")).unwrap();
             files.map(|entry| entry.unwrap().metadata().unwrap().len()).sum::<u64>()

@@ -33,7 +33,7 @@ fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
         let killed = Instant::now();
         process::signal(engine, Signal::KILL);
         let (mut answers, mut memory) = (Vec::new(), 0);
-        until("another engine serves", || {
+        until("a new engine is healthy", || {
             let asked = Instant::now();
             // The test only requires a response during the flood. `make bench` measures the latency.
             let health = grove.health();
@@ -45,8 +45,8 @@ fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
         let back = killed.elapsed();
         answers.sort();
         let slow = answers[answers.len() * 9 / 10];
-        println!("{limit}: back in {back:?}, {} answers, slow {slow:?}, {} KiB", answers.len(), memory >> 10);
-        assert!(memory < MEMORY, "the agent has {} MiB", memory >> 20);
+        println!("{limit}: recovered in {back:?}, {} responses, p90 {slow:?}, {} KiB", answers.len(), memory >> 10);
+        assert!(memory < MEMORY, "the agent uses {} MiB of memory", memory >> 20);
         drop(flood);
         grove.until_pass();
         assert_eq!(grove.stop(), Some(0));
@@ -84,10 +84,10 @@ async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender
                     return page.len();
                 }
             }
-            panic!("no page comes");
+            panic!("failed to load the page in 20 attempts");
         }
     }
-    panic!("nothing was heard");
+    panic!("the event stream closed without an event");
 }
 
 #[test]
@@ -111,6 +111,6 @@ fn hundred_open_pages_receive_an_event_without_blocking_the_agent() {
     grove.until_pass();
     let memory = process::memory(grove.agent_pid());
     println!("{PAGES} pages of {} bytes, {} KiB", sizes[0], memory >> 10);
-    assert!(memory < MEMORY, "the agent has {} MiB", memory >> 20);
+    assert!(memory < MEMORY, "the agent uses {} MiB of memory", memory >> 20);
     assert_eq!(grove.stop(), Some(0));
 }

@@ -40,8 +40,8 @@ fn killed_register_commands_lose_no_entries_and_leave_no_lease() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let ids = registrars.ids();
     for id in &finished {
-        assert!(ids.contains(id), "{id} finished and is not in the registry");
+        assert!(ids.contains(id), "{id} registered successfully but is not in the registry");
     }
     assert!(!registrars.dir.path().join("share/.registry.lease").exists());
-    assert!(!finished.is_empty() && finished.len() < ROUNDS, "{} of {ROUNDS} finished", finished.len());
+    assert!(!finished.is_empty() && finished.len() < ROUNDS, "{} of {ROUNDS} commands finished before the kill", finished.len());
 }

@@ -42,7 +42,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     }
     let asked = comes_to(&machines, "status grove -v").err;
     let in_clear = asked.lines().any(|line| line.contains("GET http://") && line.contains("/health"));
-    assert!(asked.contains("GET https://") && !in_clear, "agents are asked by their certificates: {asked}");
+    assert!(asked.contains("GET https://") && !in_clear, "status should query the agents over TLS: {asked}");
     let _ = run(&machines, "teardown grove --yes").exits(0);
     is_given_back(&machines, 2);
 
@@ -66,13 +66,13 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
     fs::write(&known, keys).unwrap();
     machines.power_off(2);
     assert_eq!(plant(&machines, line).exits(1).json()["error"]["reason"], "ssh_failed");
-    assert_eq!(registry(&machines), Value::Null, "nothing is begun");
+    assert_eq!(registry(&machines), Value::Null, "a failed plant should not create the registry");
     machines.power_on(2);
-    until("sshd answers", || (machines.run(2, "true").code == Some(0)).then_some(()));
+    until("sshd responds", || (machines.run(2, "true").code == Some(0)).then_some(()));
 
     let mut killed = Started::new(&mut planting(&machines, line));
     let shelf = machines.disk(1, "opt/nimsforest/programs");
-    until("a program is on its way", || (!names(&shelf).is_empty()).then_some(()));
+    until("a binary upload has started", || (!names(&shelf).is_empty()).then_some(()));
     killed.kill();
     let planted = plant(&machines, line).exits(0).json();
     assert_eq!(planted["nodes"].as_array().unwrap().len(), 2, "{planted:#}");
@@ -91,7 +91,7 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
     let _ = run(&machines, "teardown grove --yes --force").exits(0);
     is_given_back(&machines, 1);
     machines.power_on(2);
-    until("sshd answers", || (machines.run(2, "true").code == Some(0)).then_some(()));
+    until("sshd responds", || (machines.run(2, "true").code == Some(0)).then_some(()));
     // Run the commands that the error message suggested.
     let _ = machines.run(2, "forest-agent uninstall && rm /etc/morpheus/agent.yaml").exits(0);
     let _ = plant(&machines, &format!("{elm} --dry-run")).exits(0);

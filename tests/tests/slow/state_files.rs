@@ -101,13 +101,13 @@ fn damaged_by(damage: Damage) {
     for (files, end) in ROWS {
         let engine = bench.grove.engine_pid();
         let said = bench.damage(files, damage);
-        bench.until_well(&format!("{files:?} are damaged"));
+        bench.until_well(&format!("after damaging {files:?}"));
         if *end == Back {
             for (file, said) in said {
-                until_value(&format!("{file} is back"), || bench.said(&file), |found| *found == said);
+                until_value(&format!("{file} is restored"), || bench.said(&file), |found| *found == said);
             }
         }
-        assert_eq!(bench.grove.engine_pid(), engine, "{files:?}: its server has not noticed");
+        assert_eq!(bench.grove.engine_pid(), engine, "damaging {files:?} restarted the engine");
         assert_eq!(bench.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
     }
 
@@ -119,7 +119,7 @@ fn damaged_by(damage: Damage) {
         let files: Vec<&str> = files.filter(of_place).copied().collect();
         bench.damage(&files, damage);
         bench.grove.start();
-        bench.until_well(&format!("{place} is damaged before a start"));
+        bench.until_well(&format!("after damaging {place} before a start"));
         bench.knows_all();
     }
     assert_eq!(bench.grove.stop(), Some(0));
@@ -164,7 +164,7 @@ impl Bench {
             js.publish("orders.new", "1".into()).await.unwrap().await.unwrap();
         });
         until_value(
-            "the node has seen it",
+            "the node has cached the updated registry",
             || self.said("state/registry.json"),
             |kept| kept["forests"]["grove"]["next_node"] == 4,
         );
@@ -203,7 +203,7 @@ impl Bench {
     fn until_well(&self, what: &str) {
         let since = rfc3339(Timestamp::now());
         until_value(
-            &format!("{what}, and all is well"),
+            &format!("the node is healthy {what}"),
             || self.look(),
             |health| {
                 let looked = health["checks"]["registry:entry"][0]["time"].as_str();
@@ -237,7 +237,7 @@ impl Bench {
         });
         // A check that was running during the last write has not seen that write.
         until_value(
-            "the registry has what the laptop recorded",
+            "the registry has the data that the CLI recorded",
             || self.said("share/registry.json")["forests"]["grove"].clone(),
             |record| record["next_node"] == 4 && record["removed"]["grove-node-3"].is_string(),
         );
@@ -255,19 +255,19 @@ fn registry_data_dropped_by_another_program_is_restored_and_reported() {
     let mut registry = bench.said("share/registry.json");
     registry.as_object_mut().unwrap().remove("forests");
     registry["nodes"]["wood"] = json!([{"id": "wood-1", "ip": "fd00::9", "forest_id": "wood"}]);
-    until("it is told", || {
+    until("the agent reports registry_behind", || {
         // This write bypasses the lease, so the lease holder may overwrite it. Repeat it in that case.
         if bench.said("share/registry.json").get("forests").is_some() {
             fs::write(bench.grove.path("share/registry.json"), registry.to_string()).unwrap();
         }
         bench.grove.get("/events")?.body.contains("registry_behind").then_some(())
     });
-    bench.until_well("the registry was cut");
+    bench.until_well("after the forest record was dropped");
     bench.knows_all();
     assert_eq!(
         bench.said("share/registry.json")["nodes"]["wood"][0]["id"],
         "wood-1",
-        "what was written stays"
+        "the other program's entry should be kept"
     );
 }
 
@@ -316,12 +316,12 @@ fn node_with_a_tombstone_is_not_a_peer_even_if_it_is_listed_again() {
     let entry = json!({"id": "grove-node-2", "ip": "127.9.9.9", "forest_id": "grove"});
     registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    until("the node has read it", || {
+    until("the node has cached the edited registry", || {
         fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("127.9.9.9").then_some(())
     });
     let since = rfc3339(Timestamp::now());
     let check = until_value(
-        "the peers were looked at since",
+        "the peers are probed again",
         || grove.check("peers:reachable"),
         |check| check["time"].as_str().is_some_and(|time| time > &*since),
     );

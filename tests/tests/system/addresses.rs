@@ -132,5 +132,5 @@ fn registered_address_is_kept_while_it_exists() {
     let (ip, why) = scene.taken();
     assert_eq!(ip, own, "{why}");
     scene.ip(&[&format!("-6 address del {own}/64 dev eth0")]);
-    assert_eq!(scene.taken().0, "2001:db8::9", "what is gone is not waited for by who looks once");
+    assert_eq!(scene.taken().0, "2001:db8::9", "a one-off command should not wait for a removed address");
 }

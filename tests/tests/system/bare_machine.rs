@@ -21,7 +21,7 @@ fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
     programs::script(&program, &text);
     grove.start_with(&program);
     grove.until_pass();
-    until("its own command finds it, and it is well", || {
+    until("`forest-agent status` succeeds", || {
         bounded::output(&mut grove.command_of(&program, &["status"])).status.success().then_some(())
     });
     assert_eq!(grove.stop(), Some(0));

@@ -26,7 +26,7 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     // After many polls, only one thread is blocked and every endpoint still responds.
     let age = |seconds: u64| {
         until_value(
-            "time goes by",
+            "the agent has run for five more seconds",
             || grove.health(),
             |health| health["uptime_seconds"].as_u64() >= Some(seconds),
         );
@@ -36,7 +36,7 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
         grove.until_code(path, 200);
     }
     // One leaked thread per poll would add about a dozen. The margin allows for short-lived threads.
-    until_value("threads do not pile up", || process::threads(grove.agent_pid()), |now| *now <= before + 5);
+    until_value("the agent's thread count is bounded", || process::threads(grove.agent_pid()), |now| *now <= before + 5);
     assert_eq!(grove.engine_pid(), engine);
 
     fs_.resume();
@@ -46,6 +46,6 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     fs_.hang();
     grove.until_reason("registry:entry", "registry_hung");
     assert_eq!(grove.stop(), Some(0));
-    until("nothing is left", || grove.processes().is_empty().then_some(()));
+    until("all processes of the node have exited", || grove.processes().is_empty().then_some(()));
     fs_.resume();
 }

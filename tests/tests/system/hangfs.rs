@@ -48,7 +48,7 @@ fn hanging<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'stat
     let thread = thread::Builder::new().name(name.to_owned()).spawn(job).unwrap();
     let begun = Instant::now();
     while !waits("/proc/self/task", name) {
-        assert!(begun.elapsed() < LONG, "no request came");
+        assert!(begun.elapsed() < LONG, "timed out waiting for a blocked FUSE request");
         thread::yield_now();
     }
     thread
@@ -79,8 +79,8 @@ fn file_operations_pass_through_to_the_backing_directory() {
     file.write_all(b"more").unwrap();
     file.set_len(10).unwrap();
     assert_eq!(fs::metadata(given.front("a")).unwrap().size(), 10);
-    fs::write(given.front("a"), "anew").unwrap();
-    assert_eq!(fs::read(given.back("a")).unwrap(), b"anew");
+    fs::write(given.front("a"), "next").unwrap();
+    assert_eq!(fs::read(given.back("a")).unwrap(), b"next");
     fs::write(given.back("a"), "behind").unwrap();
     assert_eq!(fs::read(given.front("a")).unwrap(), b"behind");
     assert_eq!(File::create_new(given.front("a")).unwrap_err().raw_os_error(), Some(17));
@@ -162,7 +162,7 @@ fn blocked_process_can_be_killed() {
     let mut child = Command::new("ls").arg(given.fs.path()).spawn().unwrap();
     let begun = Instant::now();
     while !waits(&format!("/proc/{}/task", child.id()), "ls") {
-        assert!(begun.elapsed() < LONG, "no request came");
+        assert!(begun.elapsed() < LONG, "timed out waiting for a blocked FUSE request");
         thread::yield_now();
     }
     child.kill().unwrap();
@@ -200,7 +200,7 @@ fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
     let Given { fs: mounted, dir } = given;
     drop(mounted);
     assert_eq!(reader.join().unwrap(), Err(Some(Errno::IO.raw_os_error())));
-    assert_eq!(fs::read_dir(dir.path().join("front")).unwrap().count(), 0, "the bare mountpoint");
+    assert_eq!(fs::read_dir(dir.path().join("front")).unwrap().count(), 0, "the file system should be unmounted");
     dir.close().unwrap();
 }
 

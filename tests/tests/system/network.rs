@@ -35,7 +35,7 @@ fn partition_is_reported_on_both_sides_and_heals() {
         .collect();
     for node in &nodes {
         until_value(
-            "three nodes are one cluster",
+            "the three nodes form a healthy cluster",
             || node.health(),
             |health| {
                 let count = |key: &str| health["checks"][key][0]["observedValue"].clone();
@@ -51,18 +51,18 @@ fn partition_is_reported_on_both_sides_and_heals() {
         nodes.iter().zip([&["grove-node-3"][..], &["grove-node-3"], &["grove-node-1", "grove-node-2"]])
     {
         until_value(
-            "it names who cannot be reached",
+            "the node reports its unreachable peers",
             || (unreachable(node), node.check("peers:reachable")["status"].clone()),
             |(names, status)| names == silent && status == "warn",
         );
     }
     // The documented detection time is ten seconds. The margin allows for load from other tests.
-    println!("all three named who is away {:.1?} after the cut", cut.elapsed());
+    println!("all nodes reported the partition after {:.1?}", cut.elapsed());
     assert!(cut.elapsed() < Duration::from_secs(100), "{:?}", cut.elapsed());
 
     lab.connect(3).unwrap();
     for node in &nodes {
-        until("all heals", || (node.health()["status"] == "pass").then_some(()));
+        until("the node is healthy again", || (node.health()["status"] == "pass").then_some(()));
     }
     for node in &mut nodes {
         assert_eq!(node.stop(), Some(0));

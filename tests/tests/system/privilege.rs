@@ -56,7 +56,7 @@ fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
     assert!(check["output"].as_str().unwrap().contains("nobody cannot enter"), "{check}");
     fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o711)).unwrap();
     grove.until_pass();
-    assert_eq!(grove.engine_pid(), engine, "it is not restarted for that");
+    assert_eq!(grove.engine_pid(), engine, "changing the user should not restart the engine");
     grove.until_succeeds(&["restart"]);
 
     assert_ne!(grove.engine_pid(), engine);
@@ -65,10 +65,10 @@ fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
         let servers = grove.processes().into_iter().filter(|(_, line)| line.contains("nats-server -c"));
         servers.filter_map(|(pid, _)| rights(pid)).collect()
     };
-    until_value("engine and witness are the user's", servers, |servers| *servers == [(NOBODY, 0); 2]);
+    until_value("the engine and the witness run as the service user", servers, |servers| *servers == [(NOBODY, 0); 2]);
     all_of(&grove.path("jetstream/jetstream"), NOBODY);
     let config = fs::metadata(grove.path("run/nats-server.conf")).unwrap();
-    assert_eq!((config.uid(), config.mode() & 0o777), (0, 0o640), "read by its group alone");
+    assert_eq!((config.uid(), config.mode() & 0o777), (0, 0o640), "the config should be readable only by root and the service group");
     assert_eq!(grove.stop(), Some(0));
     assert!(!process::runs(engine));
     assert_eq!(grove.processes(), []);

@@ -76,7 +76,7 @@ async fn recovered(step: &ShareStep) -> Look {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LONG, look).await.expect("the share is well again")
+    timeout(LONG, look).await.expect("the share should recover")
 }
 
 fn has_cifs() -> bool {
@@ -150,7 +150,7 @@ async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
     drop(mirror);
     assert_eq!(step.look().await.unwrap_err().reason, Reason::ShareNotMounted);
     assert_eq!(step.open(Path::new("")).await.unwrap_err().reason, Reason::ShareNotMounted);
-    assert!(dir.probe().is_err(), "the descriptor leads to the dead mount, not to the directory below");
+    assert!(dir.probe().is_err(), "the descriptor should refer to the dead mount, not the directory under it");
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn hung_share_does_not_leak_threads_and_recovers() {
         assert_eq!(step.act().await.unwrap_err().reason, Reason::ShareHung);
     }
     assert_eq!(step.open(Path::new("")).await.unwrap_err().reason, Reason::ShareHung);
-    assert!(begun.elapsed() < LONG, "only the first look waits for its deadline");
+    assert!(begun.elapsed() < LONG, "only the first check should wait for the timeout");
     // Each test in this process has one such thread per step. One thread per check would add 50.
     assert!(threads_named("share-look") < 20);
 

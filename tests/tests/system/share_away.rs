@@ -71,7 +71,7 @@ fn node_with_cached_state_starts_without_the_share() {
     grove.start();
     grove.until_reason("share:mounted", reason());
     let health = until_value(
-        "NATS and JetStream answer",
+        "the NATS and JetStream checks pass",
         || grove.health(),
         |health| {
             let passes = |key: &str| health["checks"][key][0]["status"] == "pass";

@@ -25,7 +25,7 @@ fn existing_machines_are_planted_grown_shrunk_and_released() {
     let _ = run(&machines, "teardown grove --yes --json").exits(0);
     for n in [1, 4] {
         is_given_back(&machines, n);
-        assert!(machines.disk(n, "var-lib/nimsforest/jetstream/jetstream").exists(), "data is kept");
+        assert!(machines.disk(n, "var-lib/nimsforest/jetstream/jetstream").exists(), "teardown should keep the store");
     }
     let registry = registry(&machines);
     let left = |part: &str| registry[part].get("grove").is_some();

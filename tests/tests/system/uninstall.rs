@@ -48,7 +48,7 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     };
     assert_eq!(left(), "");
     let store = machines.disk(1, "var-lib/nimsforest/jetstream/jetstream");
-    assert!(store.exists(), "its data is kept");
+    assert!(store.exists(), "uninstall should keep the store");
 
     // A second uninstall has nothing to do, and the node can be started again.
     let told = run("forest-agent uninstall --json").exits(0).json();

@@ -29,7 +29,7 @@ fn engine_is_not_started_while_its_volume_is_unmounted() {
     assert!(output.contains(&data.display().to_string()) && output.contains("mounted"), "{output}");
     let outlook = String::from_utf8(grove.run(&["check", "--json"]).stdout).unwrap();
     assert!(outlook.contains("store_missing"), "{outlook}");
-    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "nothing was begun there");
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "the agent should not create a store in the empty mountpoint");
     volume.mount().unwrap();
     grove.until_pass();
     assert_eq!(message_count(&grove, "ORDERS"), 1);
@@ -39,7 +39,7 @@ fn engine_is_not_started_while_its_volume_is_unmounted() {
     volume.unmount().unwrap();
     process::signal(engine, Signal::KILL);
     grove.until_reason("engine:process", "store_missing");
-    until("it has ended", || (!process::runs(engine)).then_some(()));
+    until("the engine process has exited", || (!process::runs(engine)).then_some(()));
     assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
     volume.mount().unwrap();
     grove.until_pass();
@@ -61,7 +61,7 @@ fn store_without_identity_files_is_adopted_and_its_absence_is_detected() {
     until("the founder is a member", || member().then_some(()));
     // Simulate an older agent, which did not write these files. They are created even while the server runs.
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
-    until("the store is marked", || files.iter().all(|file| file.exists()).then_some(()));
+    until("the store identity files are rewritten", || files.iter().all(|file| file.exists()).then_some(()));
     assert_eq!(grove.stop(), Some(0));
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     volume.unmount().unwrap();

@@ -56,7 +56,7 @@ pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
     println!("    Messages in the stream: {}", count_messages(&jetstream).await?);
 
     print_heading("Run the suggested command to restart the failed node.");
-    sandbox.show(MORPHEUS, &["grow", "grove", "--repair"]).await?;
+    sandbox.show(MORPHEUS, &["repair", "grove"]).await?;
 
     print_heading("The node catches up, and all three nodes are healthy again.");
     wait_until_healthy(sandbox).await?;

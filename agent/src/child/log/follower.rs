@@ -86,9 +86,9 @@ impl Shown {
         };
         let unread = match bytes {
             0 => String::new(),
-            bytes => format!(" and {bytes} bytes unread"),
+            bytes => format!(" and {bytes} unread bytes"),
         };
-        (self.sink)(&format!("{lines} lines{unread} not shown, they are in {}", path.display()));
+        (self.sink)(&format!("log rate limit: suppressed {lines} lines{unread}; see {}", path.display()));
     }
 }
 

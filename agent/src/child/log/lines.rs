@@ -13,12 +13,12 @@ pub(super) struct Splitter {
 }
 
 impl Splitter {
-    /// Creates a splitter that truncates lines to `max` bytes.
+    /// Creates a splitter that truncates lines to the given number of bytes.
     pub(super) fn new(max: usize) -> Self {
         Self { max, line: Vec::new(), pending: 0, headless: false }
     }
 
-    /// Consumes `bytes` and calls `each` with every completed line, without its line feed.
+    /// Consumes `bytes` and calls `on_line` with every completed line, without its line feed.
     pub(super) fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(&[u8])) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, ends) = match piece.strip_suffix(b"\n") {

@@ -22,7 +22,7 @@ pub(super) struct Hidden {
 }
 
 impl Gate {
-    /// Creates a limiter that passes `per_window` lines per second.
+    /// Creates a limiter that passes the given number of lines per second.
     pub(super) fn new(per_window: u32, now: Instant) -> Self {
         Self { per_window, since: now, passed: 0, hidden: Hidden::default() }
     }
@@ -64,8 +64,8 @@ pub(super) struct FloodMeter {
 }
 
 impl FloodMeter {
-    /// Creates a meter that reports a flood when more than `limit` bytes arrive within a second, and for `hold`
-    /// afterwards.
+    /// Creates a meter that reports a flood when more than the given number of bytes arrive within a second, and
+    /// for the hold time afterwards.
     pub(super) fn new(limit: u64, hold: Duration, now: Instant) -> Self {
         Self { limit, hold, since: now, bytes: 0, until: None }
     }

@@ -154,7 +154,7 @@ impl Followed {
             Some(follower) => work(follower),
             None => self.open().and_then(|follower| work(self.follower.insert(follower))),
         }));
-        match done.unwrap_or_else(|_| Err(io::Error::other("the agent panicked"))) {
+        match done.unwrap_or_else(|_| Err(io::Error::other("the log tailer panicked"))) {
             Ok(value) => {
                 self.has_complained = false;
                 Some(value)
@@ -169,7 +169,7 @@ impl Followed {
     fn open(&mut self) -> io::Result<Follower> {
         let file = LogFile::open(&self.path)?;
         let (ears, sink, state) =
-            self.wanted.take().ok_or_else(|| io::Error::other("it was open already"))?;
+            self.wanted.take().ok_or_else(|| io::Error::other("the log was already opened"))?;
         let mut follower = Follower::new(file, self.limits.clone(), ears, sink, state);
         if let Err(err) = follower.refill_tail() {
             complain(&self.path, &err, &mut self.has_complained);
@@ -178,8 +178,8 @@ impl Followed {
     }
 }
 
-/// Returns the delay until the next poll, given the bytes that `arrived` at this poll and how long the log has been
-/// `quiet`.
+/// Returns the delay until the next poll, given the number of new bytes at this poll and how long the log has been
+/// idle.
 fn pause(usual: Duration, arrived: u64, quiet: Duration) -> Duration {
     match arrived {
         0 if quiet >= QUIET => usual * 5,
@@ -190,7 +190,7 @@ fn pause(usual: Duration, arrived: u64, quiet: Duration) -> Duration {
 
 fn complain(path: &Path, err: &io::Error, has_complained: &mut bool) {
     if !std::mem::replace(has_complained, true) {
-        tracing::warn!(path = %path.display(), %err, "cannot follow this log as it should be");
+        tracing::warn!(path = %path.display(), %err, "failed to tail child log");
     }
 }
 

@@ -74,7 +74,7 @@ fn new_tailer_resumes_at_the_saved_position() {
     let (mut follower, state) = given.follower();
     follower.look().unwrap();
     assert_eq!(given.shown(), [""; 0]);
-    assert_eq!(state.borrow().tail, ["three", "four"], "refilled from the file");
+    assert_eq!(state.borrow().tail, ["three", "four"], "the tail is refilled from the file");
 }
 
 #[test]

@@ -19,7 +19,7 @@
 //! Guarantees:
 //!
 //! - There is at most one process. A spawn is requested only when none is running and no spawn is pending.
-//! - The backoff is between `backoff_first` and `backoff_max`, except for a shorter one after a long healthy run.
+//! - The backoff is between `backoff_initial` and `backoff_max`, except for a shorter one after a long healthy run.
 //! - A requested stop reaches `Stopped` once the process is reported to have exited.
 
 #[cfg(test)]
@@ -82,7 +82,7 @@ pub(super) struct State {
     no_restart: bool,
     exits: VecDeque<Duration>,
     healthy_since: Option<Duration>,
-    started: bool,
+    has_started: bool,
 }
 
 impl Default for State {
@@ -99,7 +99,7 @@ impl Default for State {
             no_restart: false,
             exits: VecDeque::new(),
             healthy_since: None,
-            started: false,
+            has_started: false,
         }
     }
 }
@@ -283,8 +283,8 @@ impl State {
     }
 
     fn started(&mut self, at: Duration) {
-        self.restarts += u64::from(self.started && !self.no_restart);
-        self.started = true;
+        self.restarts += u64::from(self.has_started && !self.no_restart);
+        self.has_started = true;
         self.ignores_term = false;
         (self.replaced, self.excused, self.no_restart) = (false, false, false);
         self.healthy_since = None;

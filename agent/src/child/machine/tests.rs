@@ -79,7 +79,7 @@ impl World {
     fn act(&mut self, action: Action) {
         match action {
             Action::Spawn => {
-                assert!(!self.alive && !self.asked, "a second process was asked for");
+                assert!(!self.alive && !self.asked, "a second process was spawned");
                 self.asked = true;
             }
             Action::Term => {
@@ -101,7 +101,7 @@ impl World {
             let least = if was_proven { self.limits.backoff_proven() } else { self.limits.backoff_first };
             assert!(wait >= least && wait <= self.limits.backoff_max);
             let slow = wait >= self.limits.backoff_max / 2;
-            assert!(slow || !self.state.crash_loop, "a crash loop was tried on fast");
+            assert!(slow || !self.state.crash_loop, "backoff is too short for a crash loop");
         }
     }
 
@@ -189,7 +189,7 @@ impl World {
                 return;
             }
         }
-        panic!("no rest: {:?}", self.state);
+        panic!("the state machine did not become idle: {:?}", self.state);
     }
 }
 
@@ -255,7 +255,7 @@ fn backoff_doubles_and_resets_after_a_long_healthy_run() {
         world.happen(Happening::Nothing, 0.5);
     }
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
-    assert!(!world.state.crash_loop, "a refused spawn is no exit");
+    assert!(!world.state.crash_loop, "a failed spawn does not count as an exit");
 
     world.happen(Happening::SpawnWorks, 0.5);
     world.happen(Happening::Healthy, 0.5);

@@ -128,7 +128,7 @@ fn others(inputs: &Inputs<'_>) -> BTreeSet<String> {
     inputs.nodes.iter().filter(|node| *node != inputs.me).cloned().collect()
 }
 
-/// Returns the reason why the nodes in `stay` could not continue alone, based on the meta group's state.
+/// Returns the reason why the nodes in `remaining` could not continue alone, based on the meta group's state.
 #[must_use]
 pub fn refusal(inputs: &Inputs<'_>, stay: &BTreeSet<String>) -> Option<Refusal> {
     if stay.is_empty() {

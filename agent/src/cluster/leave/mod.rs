@@ -1,9 +1,9 @@
 //! Removes a node from its forest permanently and without data loss, either at its own request or after it has died.
 //!
 //! ```text
-//!   intent (state_dir) ──► machine: pure decisions ──► step `leave` ──► record (under the lease), servers
+//!   request (state_dir) ──► plan: pure decisions ────► step `leave` ──► record (under the lease), servers
 //!                             ▲                               │
-//!                             └── meta group, record,         └── streams: plans the evacuation; api: sends the requests
+//!                             └── meta group, record,         └── evacuate: plans and sends stream requests
 //!                                 registry
 //!
 //!   leaving node:   requested ► `moving` recorded ► witness moved ► replicas evacuated and current ► leadership

@@ -36,7 +36,7 @@ const AGAIN: Duration = Duration::from_secs(15);
 const TRIES: usize = 6;
 /// Time that a forced leave allows for streams that NimsForest's node moves itself. An unforced leave keeps waiting.
 const OTHERS: Duration = Duration::from_secs(90);
-const NOT_TAKEN: &str = "no node that stays runs NimsForest";
+const NOT_TAKEN: &str = "no remaining node runs NimsForest";
 /// Time after which streams without a leader count as unmovable.
 const LEADERLESS: Duration = Duration::from_secs(45);
 
@@ -71,13 +71,14 @@ pub struct Mover {
 }
 
 impl Mover {
-    /// Creates an evacuator that waits for the streams in `others` to be moved instead of moving them itself.
+    /// Creates an evacuator that waits for the streams in `nimsforest_streams` to be moved instead of moving them
+    /// itself.
     #[must_use]
     pub fn beside(others: &'static [&'static str]) -> Self {
         Self { others, ..Self::default() }
     }
 
-    /// Continues the evacuation for about 20 seconds at most and returns its progress. `stay` holds the remaining
+    /// Continues the evacuation for about 20 seconds at most and returns its progress. `remaining` holds the remaining
     /// nodes.
     ///
     /// # Errors
@@ -94,7 +95,7 @@ impl Mover {
             return Ok(if intent.force {
                 Moved::All
             } else {
-                Moved::Waits("the engine is to run first".to_owned())
+                Moved::Waits("waiting for the engine to start".to_owned())
             });
         }
         let begun = *self.begun.get_or_insert_with(Instant::now);
@@ -106,11 +107,11 @@ impl Mover {
             let lost = self.others.iter().map(|name| ((*name).to_owned(), NOT_TAKEN.to_owned()));
             return Ok(match late {
                 true => Moved::Lost(lost.collect()),
-                false => Moved::Waits("NimsForest goes to another node first".to_owned()),
+                false => Moved::Waits("waiting for NimsForest to move to another node".to_owned()),
             });
         }
         if settings.engine.kind == EngineKind::NatsServer && self.has_tags(settings, seen).await? {
-            return Ok(Moved::Waits("the engine is to give up its tag first".to_owned()));
+            return Ok(Moved::Waits("waiting for the engine to drop its placement tag".to_owned()));
         }
         // The server versions may have changed since the last apply.
         self.rest = None;
@@ -146,14 +147,14 @@ impl Mover {
             }
             if Instant::now() >= until {
                 let names: Vec<_> = open.into_iter().chain(listed.missing).collect();
-                return Ok(Moved::Waits(format!("still to be moved: {}", names.join(", "))));
+                return Ok(Moved::Waits(format!("streams still to be moved: {}", names.join(", "))));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
     /// Requests the next step for each stream that is ready for one. Returns the streams that are not fully evacuated.
-    #[expect(clippy::too_many_arguments, reason = "everything that one act knows, once")]
+    #[expect(clippy::too_many_arguments, reason = "passes the state of one apply from its only caller")]
     async fn round(
         &mut self,
         api: &Api,
@@ -196,14 +197,14 @@ impl Mover {
             let rests = self
                 .asked
                 .get(&stream.name)
-                .is_some_and(|(asked, last)| asked.elapsed() < if *last == due { AGAIN } else { rest });
+                .is_some_and(|(sent_at, last)| sent_at.elapsed() < if *last == due { AGAIN } else { rest });
             if due == Order::Wait || rests || !stands {
                 continue;
             }
             if matches!(due, Order::Join(_))
                 && let Err(err) = all_have_caught_up(seen.monitors(settings)).await
             {
-                tracing::info!(stream = stream.name, %err, "no copy more of it yet");
+                tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
                 continue;
             }
             let done = self.ask(api, goes, file, intent, &stream, &due).await?;
@@ -213,7 +214,7 @@ impl Mover {
             match done {
                 Ok(()) => self.refusals.remove(&stream.name),
                 Err(why) => {
-                    tracing::info!(stream = stream.name, ?due, why, "refused");
+                    tracing::info!(stream = stream.name, ?due, why, "evacuation step rejected");
                     self.refusals.insert(stream.name, (tries + 1, why))
                 }
             };
@@ -277,11 +278,11 @@ impl Mover {
             && stream.last_seq < pin.last_seq
         {
             return Ok(Err(format!(
-                "the copy ends at {}, the original at {}",
+                "the new replica ends at sequence {}, but the original ended at {}",
                 stream.last_seq, pin.last_seq
             )));
         }
-        tracing::info!(stream = stream.name, ?due, "asked");
+        tracing::info!(stream = stream.name, ?due, "requesting evacuation step");
         if let Err(err) = api.order(stream, due, goes, &before).await {
             return Ok(Err(err.why));
         }
@@ -305,7 +306,7 @@ impl Mover {
         let refused = refused.map(|(stream, (_, why))| (stream.clone(), why.clone()));
         let late = self.leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS);
         let leaderless =
-            missing.iter().filter(|_| late).map(|stream| (stream.clone(), "it has no leader".to_owned()));
+            missing.iter().filter(|_| late).map(|stream| (stream.clone(), "the stream has no leader".to_owned()));
         refused.chain(leaderless).collect()
     }
 
@@ -317,12 +318,12 @@ impl Mover {
     async fn group(&mut self, settings: &Settings, seen: &Seen) -> Result<Group, Fault> {
         let api = self.sys(settings, seen).await?;
         let group = sys::group(&api, ORDER).await.map_err(|err| fault(&err))?;
-        group.ok_or_else(|| Fault::new(Reason::Leaving, "the meta group has no leader for now"))
+        group.ok_or_else(|| Fault::new(Reason::Leaving, "the meta group currently has no leader"))
     }
 
     async fn sys(&mut self, settings: &Settings, seen: &Seen) -> Result<Api, Fault> {
         let SysAt { at, sys, .. } = SysAt::of(settings, seen)
-            .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no server here takes orders"))?;
+            .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
         self.link.to(at, Some(&sys), ORDER).await.map_err(|err| fault(&err))
     }
 

@@ -371,9 +371,9 @@ proptest! {
         let stray = forest.nodes.values().flat_map(|node| node.witnesses.keys()).any(|name| !due.contains(name));
         prop_assert!(!stray, "a witness is left over");
         let secrets = &forest.share.as_ref().unwrap().0;
-        prop_assert!(!secrets.record().unwrap().is_pairing, "the founding is not over");
+        prop_assert!(!secrets.record().unwrap().is_pairing, "the bootstrap did not finish");
         if together && !forest.overdue {
-            prop_assert_eq!(secrets.witnesses(["n1"]).count(), 0, "there was a witness without need");
+            prop_assert_eq!(secrets.witnesses(["n1"]).count(), 0, "an unnecessary witness was started");
         }
     }
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::jetstream::sys::Member;
 
-/// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `keeper`.
+/// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `witness_host`.
 pub(super) fn record(keeper: Option<&str>) -> Record {
     let node = |id: &str| id.parse().unwrap();
     let founded = Secrets::empty().found(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
@@ -79,7 +79,7 @@ impl World {
         self.record.as_mut().unwrap().joining = vec![alone(node)];
     }
 
-    /// Returns the state of a founder whose meta group of `real` nodes and a witness is healthy.
+    /// Returns the state of a founder whose meta group of `node_count` nodes and a witness is healthy.
     fn grown(real: usize) -> Self {
         Self {
             nodes: names(real),
@@ -148,7 +148,7 @@ fn founder_with_a_wiped_store_waits_for_a_leader_and_then_joins() {
     let mut joins = World { member_reports_leader: true, ..rebuilt };
     assert_eq!(joins.decide().engine, EnginePlan::TakeTurn(Vec::new()));
     joins.turn("n2");
-    assert_eq!(joins.decide().engine, EnginePlan::TakeTurn(vec!["n2".to_owned()]), "no node any more");
+    assert_eq!(joins.decide().engine, EnginePlan::TakeTurn(vec!["n2".to_owned()]), "n2 is no longer registered");
     joins.nodes = names(2);
     assert_eq!(joins.decide().engine, EnginePlan::Wait(Wait::Turn("n2".to_owned())));
     let stale = World { turn_is_stale: true, ..joins.clone() };
@@ -188,7 +188,7 @@ fn joining_engine_stops_when_another_node_holds_the_join_slot() {
     joins.turn("n2");
     assert_eq!(joins.decide().engine, EnginePlan::Yield("n2".to_owned()));
     assert_eq!(World { own_reports_leader: true, ..joins.clone() }.decide().engine, EnginePlan::Run);
-    assert_eq!(World { fresh: false, ..joins.clone() }.decide().engine, EnginePlan::Run, "hearsay");
+    assert_eq!(World { fresh: false, ..joins.clone() }.decide().engine, EnginePlan::Run, "a stale record must not stop the engine");
     let waits = World { engine_runs: false, member_reports_leader: true, nodes: names(2), ..joins };
     assert_eq!(waits.decide().engine, EnginePlan::Wait(Wait::Turn("n2".to_owned())));
 }
@@ -233,7 +233,7 @@ fn witness_removed_while_a_node_starts_leaving_is_replaced() {
     let record = Record { leaving: Some(leaving), ..retiring() };
     let duty = record.witness.clone().unwrap();
     let counted = World { record: Some(record), ..World::grown(3) };
-    assert_eq!(counted.decide().witness, WitnessPlan::Run(duty.clone()), "two are too few without it");
+    assert_eq!(counted.decide().witness, WitnessPlan::Run(duty.clone()), "two nodes need the witness");
     let out = World { group: Some(group(3, &[])), ..counted };
     assert_eq!(out.decide().witness, WitnessPlan::Stop(duty.clone()));
     let ended = World { witness: WitnessState { runs: false, stored: true }, ..out };

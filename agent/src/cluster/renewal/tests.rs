@@ -16,7 +16,7 @@ fn alone(node: &str) -> Turn {
 
 struct Forest {
     nodes: BTreeSet<String>,
-    /// Nodes that still have to restart. `away` holds those that are down, each with the step at which it returns.
+    /// Nodes that still have to restart. `down` holds those that are down, each with the step at which it returns.
     due: BTreeSet<String>,
     away: Vec<(String, u64)>,
     turn: Option<String>,

@@ -14,14 +14,14 @@ use crate::settings::Settings;
 use crate::state::{File, Kept, StateFile};
 
 /// Name of the snapshot directory. It is in `engine.data_dir`, because that disk is sized for the store.
-pub const SNAPSHOTS: &str = "take-over";
+pub const SNAPSHOTS: &str = "store-import";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
     /// Snapshots are being taken. The store is still in its original place.
     Reading,
-    /// The snapshots are complete, and the store is being moved to `aside`.
+    /// The snapshots are complete, and the store is being moved to `old_store_path`.
     Moving,
     /// The store has been moved, and streams are being restored.
     Restoring,
@@ -66,8 +66,8 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Returns whether this is a strict prefix of `whole`. A message published since then would be newer than all of
-    /// `whole`.
+    /// Returns whether this is a strict prefix of `full`. A message published since then would be newer than all of
+    /// `full`.
     pub fn begins(&self, whole: &Self) -> bool {
         let last = |extent: &Self| extent.last_ts.parse::<Timestamp>().ok();
         let is_old = last(self).zip(last(whole)).is_some_and(|(own, whole)| own <= whole);
@@ -76,7 +76,7 @@ impl Extent {
             && is_old
     }
 
-    /// Returns whether this is the same stream as `before`, allowing for messages published or consumed since.
+    /// Returns whether this is the same stream as `original`, allowing for messages published or consumed since.
     /// Timestamps distinguish it from a stream with the same name that another client created.
     pub fn continues(&self, before: &Self) -> bool {
         if self.last_seq == before.last_seq {
@@ -151,13 +151,13 @@ impl Journal {
     pub fn unfinished(&self) -> Option<String> {
         let restored = self.streams.iter().filter(|stream| stream.progress == Progress::Restored).count();
         let what = match self.stage {
-            Stage::Reading => "its streams are being read".to_owned(),
-            Stage::Moving => "it is being moved aside".to_owned(),
-            Stage::Restoring => format!("{restored} of {} streams are restored", self.streams.len()),
+            Stage::Reading => "taking stream snapshots".to_owned(),
+            Stage::Moving => "moving the old store aside".to_owned(),
+            Stage::Restoring => format!("{restored} of {} streams restored", self.streams.len()),
             Stage::Done => return None,
         };
         Some(format!(
-            "the store of a standalone server is being taken over since {}: {what}",
+            "import of a standalone store in progress since {}: {what}",
             rfc3339(self.begun)
         ))
     }
@@ -211,10 +211,10 @@ impl JournalFile {
         // The snapshot directory exists from before the first change until the import is done.
         if self.file.is_damaged() && self.data_dir.join(SNAPSHOTS).exists() {
             let (path, dir) = (self.path().display(), self.data_dir.display());
-            let message = format!("{path} is damaged, and a take-over is under way");
+            let message = format!("{path} is corrupt while a store import is in progress");
             return Err(Fault::new(Reason::StateDir, message).advise(format!(
-                "the streams are whole in {dir}/jetstream.standalone-0, if that is there; else delete {path} and run \
-                 forest-agent take-over again"
+                "check for {dir}/jetstream.standalone-0, which holds the intact streams; if it does not \
+                 exist, delete {path} and run forest-agent import-store again"
             )));
         }
         self.file.look()

@@ -51,19 +51,19 @@ impl Obstacle {
         const MIB: u64 = 1 << 20;
         match self {
             Self::OtherAccount(name) => {
-                format!("{name} is of another account than {ACCOUNT}, the only one of a forest")
+                format!("stream {name} is not in account {ACCOUNT}, the only account that a forest serves")
             }
-            Self::InMemory(name) => format!("{name} lies in memory"),
+            Self::InMemory(name) => format!("stream {name} uses memory storage and cannot be snapshotted"),
             Self::Unreadable(name) => {
-                format!("{name} cannot be read by this server (encrypted, damaged, or of a newer version?)")
+                format!("stream {name} is unreadable (encrypted, corrupt, or written by a newer server)")
             }
             Self::Space(needed, free) => format!(
-                "snapshots and restored streams take {} MiB where the store lies, and {} MiB are free",
+                "snapshots and restored streams need {} MiB on the store's disk, but only {} MiB are free",
                 needed.div_ceil(MIB),
                 free / MIB
             ),
             Self::Limit(needed, limit) => format!(
-                "the streams hold or reserve {} MiB, and the engine may store {} MiB",
+                "the streams hold or reserve {} MiB, but the engine's storage limit is {} MiB",
                 needed.div_ceil(MIB),
                 limit / MIB
             ),
@@ -150,6 +150,6 @@ mod tests {
         ];
         assert_eq!(carried(&ill, &none), Err(obstacles.to_vec()));
         let names = ["a", "b", "d", "APP/c"].map(str::to_owned).into();
-        assert_eq!(carried(&ill, &names), Ok(Vec::new()), "nothing that is left behind needs space");
+        assert_eq!(carried(&ill, &names), Ok(Vec::new()), "excluded streams need no space");
     }
 }

@@ -30,7 +30,7 @@ fn look(pid: u32, real: &Path, named: &Path) -> Option<Other> {
     let serves = arguments.first().is_some_and(|program| program.ends_with(b"nats-server"));
     let names = |text: &[u8]| [real, named].iter().any(|path| mentions(text, path.as_os_str().as_bytes()));
     // Also check the import directory, because an import reads a copy of the store.
-    let is_it = ["jetstream", "take-over"].iter().any(|dir| has_open(&proc, &real.join(dir)))
+    let is_it = ["jetstream", "store-import"].iter().any(|dir| has_open(&proc, &real.join(dir)))
         || serves
             && (arguments.iter().skip(1).any(|argument| names(argument))
                 || configuration(&proc, &arguments).is_some_and(|text| names(&text)));

@@ -21,7 +21,7 @@ use crate::files;
 use crate::jetstream::client::Api;
 use crate::settings::Settings;
 
-const CONFIG: &str = "take-over.conf";
+const CONFIG: &str = "store-import.conf";
 /// Startup timeout. A large store takes a long time to load.
 const START: Duration = Duration::from_secs(600);
 const STOP: Duration = Duration::from_secs(120);
@@ -47,8 +47,8 @@ impl StoreServer {
     /// clients.
     pub async fn start(settings: &Settings, binary: &Path, dir: &Path) -> Result<(Self, Api), Fault> {
         let config = path(settings);
-        let login = Credentials::generate("take-over");
-        let log = settings.state_dir.join("log/take-over.log");
+        let login = Credentials::generate("store-import");
+        let log = settings.state_dir.join("log/store-import.log");
         let unwritable = |err: files::FileError| Fault::new(Reason::StateDir, chain(&err));
         files::parent_dir(&log).map_err(unwritable)?;
         let text = render(settings, &login, &log, dir);
@@ -67,7 +67,7 @@ impl StoreServer {
         let mut server = Self { child, log, dir: settings.runtime_dir.clone() };
         let at = server.until_it_listens().await?;
         let api = Api::connect_as(at, Some(&login), CONNECT).await;
-        let api = api.map_err(|err| server.ill(&format!("takes no client: {err}")))?;
+        let api = api.map_err(|err| server.ill(&format!("did not accept a connection: {err}")))?;
         Ok((server, api))
     }
 
@@ -87,7 +87,7 @@ impl StoreServer {
         let until = Instant::now() + START;
         while Instant::now() < until {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(self.ill(&format!("ended with {}", how(status))));
+                return Err(self.ill(&format!("exited with {}", how(status))));
             }
             let text = self.ports().and_then(|path| fs::read(path).ok());
             let told: Option<Ports> = text.and_then(|text| serde_json::from_slice(&text).ok());
@@ -97,7 +97,7 @@ impl StoreServer {
             }
             sleep(PAUSE).await;
         }
-        Err(self.ill(&format!("does not serve after {} s", START.as_secs())))
+        Err(self.ill(&format!("did not start listening within {} s", START.as_secs())))
     }
 
     fn ill(&self, what: &str) -> Fault {
@@ -105,7 +105,7 @@ impl StoreServer {
         let last: Vec<&str> = text.lines().rev().take(3).collect();
         let last: Vec<&str> = last.into_iter().rev().collect();
         let message = format!(
-            "the server on the old store {what}; its log, {}, ends: {}",
+            "the temporary server for the store import {what}; last lines of {}: {}",
             self.log.display(),
             last.join(" / ")
         );
@@ -125,7 +125,7 @@ impl StoreServer {
             }
             sleep(PAUSE).await;
         }
-        Err(self.ill(&format!("does not end within {} s", STOP.as_secs())))
+        Err(self.ill(&format!("did not stop within {} s", STOP.as_secs())))
     }
 }
 
@@ -149,7 +149,7 @@ fn path(settings: &Settings) -> PathBuf {
 fn cannot_run(binary: &Path, err: &std::io::Error) -> Fault {
     let missing = err.kind() == std::io::ErrorKind::NotFound;
     let reason = if missing { Reason::EngineMissing } else { Reason::EngineNotExecutable };
-    Fault::new(reason, format!("cannot run {}: {err}", binary.display()))
+    Fault::new(reason, format!("failed to run {}: {err}", binary.display()))
 }
 
 fn how(status: ExitStatus) -> String {
@@ -161,7 +161,8 @@ fn render(settings: &Settings, login: &Credentials, log: &Path, store: &Path) ->
     let quoted = |path: &Path| quote(path.as_os_str().as_bytes());
     let (user, password) = (quote(login.user.as_bytes()), quote(login.password.expose().as_bytes()));
     format!(
-        "# written by forest-agent take-over\nserver_name: \"take-over\"\nlisten: \"{listen}:-1\"\nlog_file: {log}\n\
+        "# written by forest-agent import-store\nserver_name: \"store-import\"\n\
+         listen: \"{listen}:-1\"\nlog_file: {log}\n\
          ports_file_dir: {dir}\nauthorization {{ user: {user}, password: {password} }}\njetstream {{ store_dir: {store}, \
          max_memory_store: {ANY_AMOUNT}, max_file_store: {ANY_AMOUNT} }}\n",
         listen = Ipv4Addr::LOCALHOST,
@@ -186,7 +187,7 @@ pub async fn others(settings: &Settings) -> Result<Vec<Other>, Fault> {
             return Ok(foreign);
         }
         if Instant::now() >= until {
-            let message = format!("process {} ({}) does not end", left[0].pid, left[0].command);
+            let message = format!("leftover import server {} ({}) did not stop", left[0].pid, left[0].command);
             return Err(Fault::new(Reason::EngineStore, message));
         }
         for other in left {

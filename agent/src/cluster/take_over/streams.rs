@@ -81,7 +81,7 @@ fn position(consumer: &Value) -> Option<Position> {
 pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Result<Carried, Fault> {
     let name = name(stream);
     let silent =
-        |why: String| Fault::new(Reason::EngineStore, format!("the snapshot of stream {name}: {why}"));
+        |why: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {why}"));
     let consumers = positions(api, &name).await.map_err(|err| silent(err.to_string()))?;
     let client = api.client();
     let inbox = client.new_inbox();
@@ -91,11 +91,11 @@ pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Resu
         api.ask(&format!("STREAM.SNAPSHOT.{name}"), &order).await.map_err(|err| silent(err.to_string()))?;
     let path = dir.join(file);
     let unwritten =
-        |err: std::io::Error| Fault::new(Reason::DataDir, format!("cannot write {}: {err}", path.display()));
+        |err: std::io::Error| Fault::new(Reason::DataDir, format!("failed to write {}: {err}", path.display()));
     let mut out = tokio::fs::File::create(&path).await.map_err(unwritten)?;
     loop {
         let chunk = timeout(NEXT, chunks.next()).await;
-        let chunk = chunk.map_err(|_| silent(format!("nothing came for {} s", NEXT.as_secs())))?;
+        let chunk = chunk.map_err(|_| silent(format!("no data received for {} s", NEXT.as_secs())))?;
         let chunk = chunk.ok_or_else(|| silent("the connection closed".to_owned()))?;
         if chunk.payload.is_empty() {
             // Newer servers report the result in the status of the final message.
@@ -120,16 +120,16 @@ pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Resu
 /// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
 ///
 /// # Errors
-/// Fails with `take_over_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
+/// Fails with `store_import_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
 pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, Fault> {
     let failed = |err: Unanswered| {
         let fault =
-            Fault::new(Reason::TakeOverFailed, format!("stream {} is not restored: {err}", stream.name));
+            Fault::new(Reason::TakeOverFailed, format!("failed to restore stream {}: {err}", stream.name));
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
         match fault.message.contains("invalid tar header") {
             true => fault.advise(
-                "a server of the forest is older than this node's: bring all nodes to one version (morpheus upgrade), \
-                 then run forest-agent take-over again; the old store is kept",
+                "run morpheus upgrade, because another server in the forest is older than this node's; then \
+                 run forest-agent import-store again (the old store is kept)",
             ),
             false => fault,
         }
@@ -139,7 +139,7 @@ pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, 
     let subject = reply.get("deliver_subject").and_then(Value::as_str).unwrap_or_default().to_owned();
     let path = dir.join(&stream.snapshot);
     let unread =
-        |err: std::io::Error| Fault::new(Reason::DataDir, format!("cannot read {}: {err}", path.display()));
+        |err: std::io::Error| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()));
     let mut file = tokio::fs::File::open(&path).await.map_err(unread)?;
     loop {
         let mut chunk = Vec::with_capacity(CHUNK);
@@ -162,7 +162,7 @@ pub async fn found(api: &Api, names: &BTreeSet<String>) -> Result<BTreeMap<Strin
         let stream = if number(&info, "/error/code") == NOT_FOUND {
             Found::Half
         } else if info.get("error").is_some_and(|error| !error.is_null()) {
-            let why = info.pointer("/error/description").and_then(Value::as_str).unwrap_or("refused");
+            let why = info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
             return Err(Unanswered { what: subject, why: why.to_owned() });
         } else {
             let consumers = positions(api, &name).await?;

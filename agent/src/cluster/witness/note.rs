@@ -66,8 +66,8 @@ impl NoteFile {
         note.and_then(|note| note.config).is_some_and(|config| Some(config) == sha256_of(file))
     }
 
-    /// Records the SHA-256 of the configuration for the next start. If the witness is running (`runs`), this only fills
-    /// in a missing value.
+    /// Records the SHA-256 of the configuration for the next start. If the witness is running (`is_running`), this only
+    /// fills in a missing value.
     pub fn starts_by(&self, config: Option<String>, runs: bool) -> Result<(), Fault> {
         let Some(note) = self.read().filter(|note| note.config.is_none() || !runs) else { return Ok(()) };
         if note.config == config { Ok(()) } else { self.write(&Note { config, ..note }) }
@@ -79,7 +79,7 @@ impl NoteFile {
         self.write(&Note { stale: None, is_other_password: false, config: sha256_of(file), ..note })
     }
 
-    /// Records a new credentials digest and marks the process `running` as outdated. Does nothing if the digest is
+    /// Records a new credentials digest and marks the process `running_pid` as outdated. Does nothing if the digest is
     /// unchanged.
     pub fn note(&self, digest: &str, running: Option<u32>) -> Result<(), Fault> {
         let before = self.read();
@@ -112,13 +112,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (note, file) = (NoteFile::new(&settings(dir.path())), dir.path().join("witness.conf"));
         std::fs::write(&file, "one").unwrap();
-        assert!(!note.is_current(7, &file), "nobody has noted by what it runs");
+        assert!(!note.is_current(7, &file), "no configuration is recorded yet");
         note.note("a", None).unwrap();
         note.starts_by(sha256_of(&file), false).unwrap();
         assert!(note.is_current(7, &file));
         std::fs::write(&file, "two").unwrap();
         note.starts_by(sha256_of(&file), true).unwrap();
-        assert!(!note.is_current(7, &file), "it has read the first");
+        assert!(!note.is_current(7, &file), "the process loaded the first configuration");
         note.starts_by(sha256_of(&file), false).unwrap();
         assert!(note.is_current(8, &file));
         note.note("b", Some(8)).unwrap();
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(file.reads_anew(), Some(7));
         file.note(&digest("b", "2"), Some(7)).unwrap();
         file.note(&digest("b", "3"), Some(7)).unwrap();
-        assert_eq!((file.stale(), file.reads_anew()), (Some(7), None), "it has the old password still");
+        assert_eq!((file.stale(), file.reads_anew()), (Some(7), None), "the old password is still loaded");
         file.note(&digest("b", "4"), Some(8)).unwrap();
         assert_eq!(file.reads_anew(), Some(8));
     }
@@ -149,11 +149,11 @@ mod tests {
         let file = NoteFile::new(&settings(dir.path()));
         assert!(!file.is_of_others("a"));
         file.note("a", Some(7)).unwrap();
-        assert_eq!(file.stale(), None, "it has run by these");
+        assert_eq!(file.stale(), None, "the process started with these credentials");
         assert!(file.is_of_others("b"));
         file.note("b", Some(7)).unwrap();
         file.note("b", Some(8)).unwrap();
-        assert_eq!(file.stale(), Some(7), "the next was started later");
+        assert_eq!(file.stale(), Some(7), "pid 8 started after the change");
         file.note("c", None).unwrap();
         assert_eq!(file.stale(), None);
     }

@@ -37,7 +37,8 @@ pub(super) fn prepare(settings: &Settings) -> anyhow::Result<()> {
         if super::unit::is_private(&dir) {
             let dir = dir.display();
             bail!(
-                "{name}, who runs the engine, cannot enter {dir}: move out of it what agent.yaml names there, or set engine.user: root"
+                "the engine's user {name} cannot access {dir}; move the paths configured in agent.yaml out \
+                 of that directory, or set `engine.user: root`"
             );
         }
         files::open_passage(&dir)?;

@@ -55,11 +55,11 @@ fn mounted(unit: &str, settings: &Settings) -> String {
     unit.replace(MOUNTS, &format!("RequiresMountsFor={}", stores.join(" ")))
 }
 
-/// Relaxes the unit's sandbox as far as the paths in `settings` and `read` require.
+/// Relaxes the unit's sandbox as far as the paths in `settings` and `readable_paths` require.
 fn sandbox(mut unit: String, settings: &Settings, read: &[&Path]) -> anyhow::Result<String> {
     let written = written(settings);
-    let begin = unit.find(WRITABLE).context("the unit names no paths")? + WRITABLE.len();
-    let end = begin + unit[begin..].find('\n').context("the unit ends early")?;
+    let begin = unit.find(WRITABLE).context("the embedded unit has no ReadWritePaths line")? + WRITABLE.len();
+    let end = begin + unit[begin..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
     let mut list = unit[begin..end].to_owned();
     for path in &written {
         let known = list.split(' ').any(|known| path.starts_with(known.trim_start_matches('-')));
@@ -98,7 +98,8 @@ fn listed(path: &Path) -> anyhow::Result<String> {
     }
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
     if text.chars().any(char::is_control) {
-        bail!("{} holds characters which a unit file does not take; move it to a plain path", path.display());
+        bail!("{} contains characters that are not allowed in a systemd unit; use a path without special \
+             characters", path.display());
     }
     let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
     Ok(format!("\"-{text}\""))
@@ -110,7 +111,8 @@ fn plain(path: &Path) -> anyhow::Result<&str> {
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
     if !text.chars().all(plain) {
-        bail!("{text} holds characters which a unit file does not take; move it to a plain path");
+        bail!("{text} contains characters that are not allowed in a systemd unit; use a path without \
+             special characters");
     }
     Ok(text)
 }

@@ -30,11 +30,11 @@ impl TakeOver<'_> {
         let behind = behind.join(", ");
         if self.undone.get() >= TRIES {
             let message = format!(
-                "stream {name} is restored, and these of its consumers are not where they were: {behind}"
+                "stream {name} was restored, but these consumers lost their positions: {behind}"
             );
             return Err(Fault::new(Reason::TakeOverFailed, message).into());
         }
-        explain(&format!("consumers of {name} are not where they were ({behind}): it is restored once more"));
+        explain(&format!("consumers of stream {name} lost their positions ({behind}); restoring it again"));
         self.undone.set(self.undone.get() + 1);
         self.progress(journal, name, Progress::Undoing)
     }
@@ -50,13 +50,13 @@ impl TakeOver<'_> {
         let update = format!("STREAM.UPDATE.{name}");
         if hears {
             let mut deaf = stream.config.clone();
-            deaf["subjects"] = json!([format!("take-over.{name}")]);
+            deaf["subjects"] = json!([format!("store-import.{name}")]);
             api.ask(&update, &deaf).await.map_err(|err| unanswered(&err))?;
         }
         let found = streams::found(api, &BTreeSet::from([name.to_owned()])).await;
         let found = found.map_err(|err| unanswered(&err))?;
         if !is_as_noted(stream, &found) {
-            explain(&format!("{name} was written to meanwhile: it stays as it is"));
+            explain(&format!("stream {name} received new messages after the restore; keeping it"));
             if hears {
                 api.ask(&update, &stream.config).await.map_err(|err| unanswered(&err))?;
             }
@@ -91,7 +91,7 @@ async fn behind(api: &Api, stream: &Carried) -> Vec<String> {
                 let missing = stream.consumers.iter().filter(|noted| !stands(noted));
                 missing.map(|noted| noted.name.clone()).collect()
             }
-            Err(_) => vec!["all, for they cannot be asked for".to_owned()],
+            Err(_) => vec!["possibly all, because listing the consumers failed".to_owned()],
         };
         if missing.is_empty() || Instant::now() >= until {
             return missing;

@@ -54,11 +54,11 @@ impl TakeOver<'_> {
         let at = self.settings.listen.client;
         let api = Api::connect(at, ASK).await.ok();
         let who = match (others.first(), &api) {
-            (Some(other), _) => format!("process {} ({}) runs on the store", other.pid, other.command),
-            (None, Some(_)) => format!("a server answers at {}", dialable(at)),
+            (Some(other), _) => format!("process {} ({}) is using the store", other.pid, other.command),
+            (None, Some(_)) => format!("a NATS server is running at {}", dialable(at)),
             (None, None) => return Ok(()),
         };
-        let mut message = format!("{who}, and what it writes from now on would be lost");
+        let mut message = format!("{who}, and its further writes would be lost");
         let listed = match &api {
             Some(api) => streams::list(api).await.unwrap_or_default(),
             None => Vec::new(),
@@ -66,10 +66,10 @@ impl TakeOver<'_> {
         let in_memory = listed.iter().map(streams::told).filter(|told| told.in_memory);
         let in_memory: Vec<String> = in_memory.map(|told| told.name).collect();
         if !in_memory.is_empty() {
-            message.push_str(&format!("; what lies in memory ends with it: {}", in_memory.join(", ")));
+            message.push_str(&format!("; stopping it discards these memory streams: {}", in_memory.join(", ")));
         }
-        let advice = "stop it for good (systemctl disable --now nats-server, or what it was started by), then run \
-                      forest-agent take-over again";
+        let advice = "stop and disable that server (for example `systemctl disable --now nats-server`), \
+             then run `forest-agent import-store` again";
         Err(Fault::new(Reason::TakeOverRefused, message).advise(advice).into())
     }
 
@@ -84,7 +84,7 @@ impl TakeOver<'_> {
         let free = free_space(data_dir)?;
         // Work on a copy, so that the old store stays unchanged and readable by the old server.
         let copy = dir.join("copy");
-        explain(&format!("a server of its own reads a copy of {}", data_dir.display()));
+        explain(&format!("starting a temporary server on a copy of {}", data_dir.display()));
         let (from, to) = (data_dir.join("jetstream"), copy.join("jetstream"));
         copied(from, to).await?;
         let (server, api) = StoreServer::start(self.settings, binary, &copy).await?;
@@ -101,12 +101,12 @@ impl TakeOver<'_> {
         for (index, stream) in listed.iter().enumerate() {
             let told = streams::told(stream);
             if names.contains(&told.name) {
-                explain(&format!("reading {}: {} MiB", told.name, told.bytes.div_ceil(1 << 20)));
+                explain(&format!("taking a snapshot of stream {}: {} MiB", told.name, told.bytes.div_ceil(1 << 20)));
                 all.push(streams::snapshot(&api, stream, &dir, &format!("{index}.snapshot")).await?);
             }
         }
         let unsynced =
-            |err: io::Error| Fault::new(Reason::DataDir, format!("cannot sync {}: {err}", dir.display()));
+            |err: io::Error| Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.display()));
         fs::File::open(&dir).and_then(|dir| dir.sync_all()).map_err(unsynced)?;
         server.stop().await?;
         // Free the space for the restored streams. Anything left is deleted with the snapshots.
@@ -130,23 +130,23 @@ impl TakeOver<'_> {
             .collect();
         if let Some(unknown) = self.behind.iter().find(|name| !known.contains(*name)) {
             let names: Vec<_> = survey.told.iter().map(|told| told.name.as_str()).collect();
-            let message = format!("the store has no stream {unknown}; it has {}", names.join(", "));
+            let message = format!("the store has no stream {unknown} (found: {})", names.join(", "));
             return Err(Fault::new(Reason::TakeOverRefused, message)
-                .advise("name one of those after --leave-behind")
+                .advise("pass one of these streams to --leave-behind")
                 .into());
         }
         carried(survey, &self.behind).map(|names| names.into_iter().collect()).map_err(|obstacles| {
             let texts: Vec<_> = obstacles.iter().map(Obstacle::text).collect();
-            let message = format!("the store cannot be taken over whole: {}", texts.join("; "));
+            let message = format!("cannot import the whole store: {}", texts.join("; "));
             let flags =
                 obstacles.iter().filter_map(|obstacle| Some(format!("--leave-behind {}", obstacle.name()?)));
             let flags: Vec<_> = flags.collect();
             let fault = Fault::new(Reason::TakeOverRefused, message);
             let advice = match &flags[..] {
-                [] => "make room, or leave streams behind (--leave-behind STREAM); nothing was changed"
+                [] => "free up disk space, or skip streams with --leave-behind STREAM; nothing was changed"
                     .to_owned(),
                 flags => format!(
-                    "to go on without them: forest-agent take-over {}; nothing was changed",
+                    "to skip these streams, run `forest-agent import-store {}`; nothing was changed",
                     flags.join(" ")
                 ),
             };
@@ -160,14 +160,14 @@ fn reads_all(settings: &Settings) -> Result<(), Fault> {
     let (binary, dir) = (&settings.engine.binary, &settings.engine.data_dir);
     let Some(engine) = Versions::default().supported(binary, settings.engine.kind)? else { return Ok(()) };
     let why = match written::at_least(dir)? {
-        Some(writer) if engine < writer => format!("a server of {writer} or newer wrote"),
+        Some(writer) if engine < writer => format!("version {writer} or newer wrote"),
         _ => match written::above(dir, engine.level())? {
             streams if streams.is_empty() => return Ok(()),
-            streams => format!("it cannot read {} of", streams.join(", ")),
+            streams => format!("it cannot read streams {} of", streams.join(", ")),
         },
     };
-    let message = format!("{} is {engine}, and {why} the store in {}", binary.display(), dir.display());
-    let advice = "put a server in its place that is at least as new as the old one; nothing was changed";
+    let message = format!("{} is version {engine}, but {why} the store in {}", binary.display(), dir.display());
+    let advice = "install an engine that is at least as new as the standalone server; nothing was changed";
     Err(Fault::new(Reason::EngineDowngrade, message).advise(advice))
 }
 
@@ -179,8 +179,8 @@ async fn copied(from: PathBuf, to: PathBuf) -> Result<(), Fault> {
 /// Copies a directory recursively, without using extra space if the file system supports reflinks.
 fn copy_all(from: &Path, to: &Path) -> Result<(), Fault> {
     let failed = |err: io::Error| {
-        let message = format!("cannot copy {} to {}: {err}", from.display(), to.display());
-        Fault::new(Reason::DataDir, message).advise("make room for a copy of the store; nothing was changed")
+        let message = format!("failed to copy {} to {}: {err}", from.display(), to.display());
+        Fault::new(Reason::DataDir, message).advise("free up disk space for a copy of the store; nothing was changed")
     };
     private_dir(to).map_err(|err| Fault::new(Reason::DataDir, chain(&err)))?;
     for entry in fs::read_dir(from).map_err(failed)? {

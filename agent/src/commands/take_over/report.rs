@@ -20,10 +20,10 @@ pub(super) fn json(settings: &Settings, done: Option<&Journal>) -> Value {
         .collect();
     json!({
         "forest_id": settings.forest.as_str(), "node_id": settings.node.as_str(),
-        "status": if done.is_some() { "taken_over" } else { "nothing_to_do" },
+        "status": if done.is_some() { "imported" } else { "nothing_to_do" },
         "streams": streams,
         "left_behind": done.map(|journal| journal.left_behind.clone()).unwrap_or_default(),
-        "kept_at": done.map(|journal| journal.aside.display().to_string()),
+        "old_store_path": done.map(|journal| journal.aside.display().to_string()),
         "outage_seconds": done.and_then(Journal::outage),
         "error": null,
     })
@@ -33,7 +33,7 @@ pub(super) fn json(settings: &Settings, done: Option<&Journal>) -> Value {
 pub(super) fn text(settings: &Settings, done: Option<&Journal>) -> String {
     let Some(journal) = done else {
         return format!(
-            "there is nothing to take over: {} holds no streams of a standalone server",
+            "nothing to import: {} contains no streams from a standalone server",
             settings.engine.data_dir.display()
         );
     };
@@ -41,7 +41,7 @@ pub(super) fn text(settings: &Settings, done: Option<&Journal>) -> String {
     let sum = |of: fn(&Carried) -> u64| streams.iter().map(of).sum::<u64>();
     let consumers: usize = streams.iter().map(|stream| stream.consumers.len()).sum();
     let mut text = format!(
-        "{} took over {} with {} ({} MiB) and {}",
+        "{} imported {} with {} ({} MiB) and {}",
         settings.node,
         counted(streams.len() as u64, "stream"),
         counted(sum(|stream| stream.extent.messages), "message"),
@@ -49,13 +49,13 @@ pub(super) fn text(settings: &Settings, done: Option<&Journal>) -> String {
         counted(consumers as u64, "durable consumer"),
     );
     if let Some(outage) = journal.outage() {
-        text.push_str(&format!("\nthey were away for {outage:.1} s, since {}", rfc3339(journal.begun)));
+        text.push_str(&format!("\nthe streams were unavailable for {outage:.1} s, starting at {}", rfc3339(journal.begun)));
     }
     if !journal.left_behind.is_empty() {
-        text.push_str(&format!("\nleft behind: {}", journal.left_behind.join(", ")));
+        text.push_str(&format!("\nskipped streams: {}", journal.left_behind.join(", ")));
     }
     text.push_str(&format!(
-        "\nthe old store is kept at {}: delete it once you are sure",
+        "\nthe old store is kept at {}; delete it after you have verified the import",
         journal.aside.display()
     ));
     text

@@ -32,10 +32,10 @@ pub(super) fn ill(sources: &Sources<'_>) -> Option<Finding> {
         return Some(Finding::of(Status::Fail, &fault, observed, now));
     }
     let before =
-        seen.lives.last.as_ref().map_or(String::new(), |(_, fault)| format!("; before, {}", fault.message));
+        seen.lives.last.as_ref().map_or(String::new(), |(_, fault)| format!("; previous run: {}", fault.message));
     let message =
-        format!("a nats-server (pid {pid}) stands in NimsForest's place and makes its store ready{before}");
-    let fault = Fault::new(Reason::NimsforestMending, message).withhold("NimsForest is being started");
+        format!("a standby nats-server (pid {pid}) is preparing the store for NimsForest{before}");
+    let fault = Fault::new(Reason::NimsforestMending, message).withhold("NimsForest is starting");
     Some(Finding::of(Status::Fail, &fault, observed, now).under_way())
 }
 
@@ -45,9 +45,9 @@ pub(super) fn elsewhere(sources: &Sources<'_>, found: &Finding) -> Option<Findin
     let runs = sources.seen.lives.pid().is_some() && sources.seen.lives.pid() == sources.engine.pid();
     let silent = found.reason == Some(Reason::NatsUnreachable);
     (runs && silent && port != MONITOR).then(|| {
-        let message = format!("NimsForest answers at port {MONITOR} alone, and listen.monitor names {port}");
+        let message = format!("NimsForest always uses monitoring port {MONITOR}, but listen.monitor is {port}");
         let fault =
-            Fault::new(Reason::NatsUnreachable, message).advise("take listen.monitor out of agent.yaml");
+            Fault::new(Reason::NatsUnreachable, message).advise("remove listen.monitor from agent.yaml");
         Finding::of(Status::Fail, &fault, found.observed, found.at.unwrap_or(sources.now))
     })
 }
@@ -58,7 +58,7 @@ pub(super) fn without_heir(sources: &Sources<'_>) -> Option<Fault> {
     let silent = sources.observation?.peers.iter().find(|peer| !peer.tcp)?;
     is_one_of_two(sources).then(|| {
         let message = format!(
-            "{}, which runs NimsForest, cannot be reached; of two nodes the other does not take over by itself",
+            "active NimsForest node {} is unreachable, and a two-node forest has no automatic failover",
             silent.node
         );
         Fault::new(Reason::NimsforestNoHeir, message).open()
@@ -78,10 +78,10 @@ pub(super) fn single(sources: &Sources<'_>) -> Option<Fault> {
     let each: Vec<_> = single.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();
     (!each.is_empty()).then(|| {
         let message = format!(
-            "one node alone has a copy: {}; there are three again once three nodes are there",
+            "streams with only one replica: {}; they scale back up to three once three nodes are available",
             each.join(", ")
         );
-        Fault::new(Reason::NimsforestOneCopy, message).withhold("one node alone has a copy of some streams")
+        Fault::new(Reason::NimsforestOneCopy, message).withhold("some streams have only one replica")
     })
 }
 
@@ -89,7 +89,8 @@ fn again(sources: &Sources<'_>) -> Option<Fault> {
     let lives = &sources.seen.lives;
     let (_, fault) = lives.last.as_ref().filter(|_| lives.failures >= AGAIN)?;
     let message = format!(
-        "NimsForest failed {} times in a row, and is tried on more slowly; a nats-server stands in its place meanwhile; {}",
+        "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \
+         in the meantime; {}",
         lives.failures, fault.message
     );
     Some(Fault { message, ..fault.clone() })

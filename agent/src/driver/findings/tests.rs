@@ -41,7 +41,7 @@ impl Bench {
         }
     }
 
-    /// Creates a node with a healthy engine, on which all steps except those in `ill` are in sync.
+    /// Creates a node with a healthy engine, on which all steps except those in `failing` are in sync.
     fn well_but(ill: &[(StepName, Reason)]) -> Self {
         let mut bench = Self::new();
         bench.engine.phase = ChildPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
@@ -60,12 +60,12 @@ impl Bench {
         bench
     }
 
-    /// Runs a pass in which the steps in `ill` fail and all others are in sync.
+    /// Runs a pass in which the steps in `failing` fail and all others are in sync.
     fn look(&mut self, ill: &[(StepName, Reason)]) {
         let mut actions = self.machine.step(Event::PassDue, self.now, 0.0);
         while let Some(Action::Look(step)) = actions.pop() {
-            let fault = ill.iter().find(|(of, _)| *of == step).map(|(_, reason)| Fault::new(*reason, "ill"));
-            let looked = fault.map_or_else(|| Ok(Look::Stands("as it should".to_owned())), Err);
+            let fault = ill.iter().find(|(of, _)| *of == step).map(|(_, reason)| Fault::new(*reason, "failed"));
+            let looked = fault.map_or_else(|| Ok(Look::Stands("in sync".to_owned())), Err);
             actions = self.machine.step(Event::Looked(step, looked), self.now, 0.0);
         }
     }
@@ -130,7 +130,7 @@ fn engine_check_reports_the_most_direct_cause() {
     assert_eq!(
         bench.says(CheckName::EngineProcess),
         (Status::Warn, Some(Reason::WaitsForFounder)),
-        "it runs"
+        "only a warning while the engine is running"
     );
     bench.engine = ChildStatus::default();
     bench.diagnosis = Some(Fault::new(Reason::EnginePortTaken, "taken"));
@@ -197,7 +197,7 @@ fn checks_report_the_fault_of_the_underlying_step() {
     assert_eq!(bench.says(CheckName::ShareMounted), (Status::Warn, Some(Reason::ShareUnreachable)));
     assert_eq!(bench.says(CheckName::RegistryEntry), (Status::Warn, Some(Reason::ShareUnreachable)));
     let entry = bench.found()[CheckName::RegistryEntry].output.clone();
-    assert!(entry.starts_with("held back by the step share: ill"), "{entry}");
+    assert!(entry.starts_with("blocked by step share: failed"), "{entry}");
     bench = Bench::well_but(&[
         (StepName::Secrets, Reason::SecretsLost),
         (StepName::Registry, Reason::SecretsMissing),

@@ -34,7 +34,7 @@ impl Driver {
         true
     }
 
-    /// Handles the result of a disk check. `mute` means that the store and the log are both on a full disk, so failed
+    /// Handles the result of a disk check. If the store and the log are both on a full disk, failed
     /// writes are not logged.
     pub(super) fn disks_seen(&mut self, engine: Room, witness: Room, mute: bool) {
         self.disks_are_seen = false;
@@ -83,7 +83,7 @@ impl Driver {
         // Only the witness is logged here, because a health check reports a hung engine.
         if let Some(ailing) = found.1 {
             let fault = ailing.fault(self.settings.hung_after);
-            tracing::warn!(reason = fault.reason.code(), pid = ailing.pid, "the witness: {fault}");
+            tracing::warn!(reason = fault.reason.code(), pid = ailing.pid, "witness needs a restart: {fault}");
         }
         (self.seen.ailing, self.seen.witness_ailing) = found;
         self.pass_at_once();
@@ -95,7 +95,7 @@ impl Driver {
         let said = self.complaints.fault(Instant::now()).cloned();
         said.or_else(|| {
             let message =
-                "the disk is full, and nothing can be written to its store; it comes back once there is room";
+                "the disk is full, so JetStream cannot write to its store; it recovers once space is freed";
             let stuck = self.engine_is_mute || self.engine_vigil.is_stuck_on_full_disk();
             stuck.then(|| Fault::new(Reason::EngineStore, message).open())
         })

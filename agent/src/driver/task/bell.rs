@@ -13,14 +13,14 @@ pub(super) struct Bell(Option<AsyncFd<OwnedFd>>);
 
 impl Bell {
     /// Starts watching `dir`. If that fails, for example at the user's inotify limit, the watch never fires.
-    #[expect(deprecated, reason = "its successor is unsafe; an OwnedFd keeps what that one asks for")]
+    #[expect(deprecated, reason = "the replacement API is unsafe; OwnedFd meets its contract")]
     pub(super) fn at(dir: &Path) -> Self {
         let hang = || -> io::Result<_> {
             let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
             inotify::add_watch(&watcher, dir, WatchFlags::MOVED_TO)?;
             AsyncFd::with_interest(watcher, Interest::READABLE)
         };
-        Self(hang().inspect_err(|err| tracing::debug!(dir = %dir.display(), %err, "not watched")).ok())
+        Self(hang().inspect_err(|err| tracing::debug!(dir = %dir.display(), %err, "failed to watch for request files")).ok())
     }
 
     /// Waits until a file is renamed into the directory. Returns `None` if the watch does not work. Cancel safe.

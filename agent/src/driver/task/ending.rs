@@ -24,7 +24,7 @@ impl Driver {
         match allowed {
             Ok(()) => Some(Ending::Reload),
             Err(why) => {
-                let refusal = format!("{NO_RELOAD}: {why}; this agent goes on as it was");
+                let refusal = format!("{NO_RELOAD}: {why}; the current agent keeps running");
                 // Record an event, because `systemctl reload` has already returned success.
                 self.publisher.event("reload", &refusal);
                 tracing::error!("{refusal}");
@@ -38,11 +38,11 @@ impl Driver {
         let (step, message) = match ending {
             Ending::Stop => {
                 self.systemd.stopping();
-                (STOPPING, "the agent stops, and its children")
+                (STOPPING, "stopping the agent and its child processes")
             }
             Ending::Reload => {
                 self.systemd.reloading();
-                ("reload", "a newer agent takes over; the children go on")
+                ("reload", "reloading the agent; child processes keep running")
             }
         };
         self.publisher.event(step, message);
@@ -82,11 +82,11 @@ async fn end_children(ending: Ending, children: Supervisors) {
             let (engine, witness, companion, front) =
                 tokio::join!(engine.shutdown(), witness.shutdown(), companion.shutdown(), front.shutdown());
             for (name, ended) in
-                [("engine", engine), ("witness", witness), ("companion", companion), ("front", front)]
+                [("engine", engine), ("witness", witness), ("admin server", companion), ("ingress server", front)]
             {
                 match ended {
-                    Ok(()) => tracing::info!("the {name} is stopped"),
-                    Err(fault) => tracing::error!(reason = fault.reason.code(), "the {name}: {fault}"),
+                    Ok(()) => tracing::info!("{name} stopped"),
+                    Err(fault) => tracing::error!(reason = fault.reason.code(), "failed to stop the {name}: {fault}"),
                 }
             }
         }

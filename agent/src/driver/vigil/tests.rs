@@ -24,7 +24,7 @@ fn watched(limit: Duration, at: Instant) -> Vigil {
     vigil
 }
 
-/// Records a series of probes with the result `seen`, `pause` apart, and returns the kind of hang detected.
+/// Records a series of probes with the same `result`, `interval` apart, and returns the kind of hang detected.
 fn after(vigil: &mut Vigil, from: Instant, looks: u32, pause: Duration, seen: Signs) -> Option<Illness> {
     for look in 1..=looks {
         vigil.look(PID, seen, from + pause * look);
@@ -73,22 +73,22 @@ fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
 fn store_failure_triggers_a_restart_once_the_disk_has_space() {
     let start = Instant::now();
     let mut vigil = Vigil::new(LIMIT);
-    vigil.read(Some("of the process before"), start);
+    vigil.read(Some("error from the previous process"), start);
     vigil.of(Some(PID), false);
     vigil.look(PID, signs(Sound::Heard), start);
     vigil.room(Room::Enough, start);
-    vigil.read(Some("of the process before"), start);
+    vigil.read(Some("error from the previous process"), start);
     assert_eq!(vigil.ailment(start + LIMIT), None);
     vigil.room(Room::Full, start);
     vigil.read(Some("no space left on device"), start);
-    assert_eq!(vigil.ailment(start + LIMIT), None, "the disk is full still");
+    assert_eq!(vigil.ailment(start + LIMIT), None, "the disk is still full");
     vigil.room(Room::Little, start + LIMIT);
     assert_eq!(vigil.ailment(start + LIMIT * 2), None);
     vigil.room(Room::Enough, start + LIMIT * 2);
-    assert_eq!(vigil.ailment(start + LIMIT * 2), None, "not at once");
+    assert_eq!(vigil.ailment(start + LIMIT * 2), None, "the restart delay has not elapsed");
     let ailing = vigil.ailment(start + LIMIT * 2 + CALM).unwrap();
     assert_eq!(ailing.illness, Illness::StoreFailed);
-    assert_eq!(vigil.ailment(start + LIMIT * 3), Some(ailing), "and since the same moment");
+    assert_eq!(vigil.ailment(start + LIMIT * 3), Some(ailing), "the start time of the hang is stable");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn faulty_disk_causes_a_limited_number_of_restarts() {
     for life in 0..50 {
         let at = start + secs(3600) * life;
         vigil.of(Some(PID + life), false);
-        vigil.read(Some(&format!("write error of life {life}")), at);
+        vigil.read(Some(&format!("write error in run {life}")), at);
         replaced += u32::from(vigil.ailment(at + secs(3599)).is_some());
     }
     assert_eq!(replaced, RENEWALS);

@@ -66,7 +66,7 @@ pub fn trouble(kind: EngineKind, tail: &[String]) -> Option<(Fault, &str)> {
     known(kind, last_run(kind, tail), of_the_store)
 }
 
-/// Finds the first rule with a `wanted` reason that matches a line of `run`. Returns its fault and the latest matching
+/// Finds the first rule with a `is_relevant` reason that matches a line of `run`. Returns its fault and the latest matching
 /// line.
 fn known(kind: EngineKind, run: &[String], wanted: impl Fn(Reason) -> bool) -> Option<(Fault, &str)> {
     RULES.iter().filter(|rule| wanted(rule.reason) && rule.kind.is_none_or(|of| of == kind)).find_map(
@@ -78,7 +78,7 @@ fn known(kind: EngineKind, run: &[String], wanted: impl Fn(Reason) -> bool) -> O
     )
 }
 
-/// A log pattern: a line that begins with `start` and contains all `parts` indicates `reason`. Rules are listed from
+/// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`. Rules are listed from
 /// most to least informative.
 struct Rule {
     kind: Option<EngineKind>,
@@ -110,12 +110,12 @@ const RULES: &[Rule] = &[
     nimsforest(
         &["filtered consumer not unique on workqueue stream"],
         Reason::NimsforestWorkQueue,
-        "consumers of its last start are in the way of NimsForest",
+        "NimsForest cannot start because consumers from its previous run still exist",
     ),
     nimsforest(
         &["consumer is already bound to a subscription"],
         Reason::NimsforestConsumerBound,
-        "another node of the cluster runs NimsForest's application already",
+        "another node in the cluster is already running NimsForest",
     ),
     nimsforest(
         &["Node configuration required"],
@@ -125,17 +125,17 @@ const RULES: &[Rule] = &[
     nimsforest(
         &["_id is required in"],
         Reason::NimsforestNodeInfo,
-        "NimsForest misses an id in its node-info.json",
+        "NimsForest's node-info.json lacks a required id",
     ),
     nimsforest(
         &["No IPv6 address found"],
         Reason::NimsforestNoAddress,
-        "NimsForest finds no IPv6 address on this machine",
+        "NimsForest found no IPv6 address on this machine",
     ),
     any(&["[FTL]", "cannot assign requested address"], Reason::EngineListen, LISTEN),
     any(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN),
     any(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN),
-    any(&["no space left on device"], Reason::EngineStore, "the store is full"),
+    any(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
     any(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
     any(
         &["Detected orphaned stream"],
@@ -143,22 +143,22 @@ const RULES: &[Rule] = &[
         "the store was written by a standalone server",
     ),
     // "DISABLED" alone is not enough, because a peer-remove also disables JetStream.
-    any(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream gave up its store"),
-    any(&["Critical write error"], Reason::EngineStore, "the store cannot be written"),
-    any(&[": input/output error"], Reason::EngineStore, "the store's disk fails"),
-    any(&[": read-only file system"], Reason::EngineStore, "the store cannot be written"),
-    any(&[": disk quota exceeded"], Reason::EngineStore, "the store is full"),
+    any(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream ran out of resources and was disabled"),
+    any(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
+    any(&[": input/output error"], Reason::EngineStore, "I/O error on the disk of the JetStream store"),
+    any(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
+    any(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
     nimsforest(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE),
     nimsforest(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE),
     nimsforest(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE),
     begins("panic: ", Reason::EngineExited, "the engine panicked"),
-    begins("fatal error: ", Reason::EngineExited, "the engine gave up"),
-    begins("goroutine ", Reason::EngineExited, "the engine panicked, and its log says why above"),
-    begins("nats-server: ", Reason::EngineConfigRefused, "nats-server refuses its configuration"),
+    begins("fatal error: ", Reason::EngineExited, "the engine crashed with a fatal error"),
+    begins("goroutine ", Reason::EngineExited, "the engine panicked; the cause is earlier in its log"),
+    begins("nats-server: ", Reason::EngineConfigRefused, "nats-server rejected its configuration"),
 ];
 
-const LISTEN: &str = "the engine cannot listen where it is told to";
-const NO_ROUTE: &str = "NimsForest reached no peer at the cluster port";
+const LISTEN: &str = "the engine cannot listen on its configured address";
+const NO_ROUTE: &str = "NimsForest could not reach any peer on the cluster port";
 
 /// Returns the lines since the engine's last start, or all lines if the start is no longer in the tail.
 fn last_run(kind: EngineKind, tail: &[String]) -> &[String] {
@@ -182,10 +182,10 @@ pub struct Taken {
 impl Taken {
     fn sentence(&self, holder: Option<&Holder>) -> String {
         let port = self.port;
-        let place = self.ip.map_or(format!("port {port}"), |ip| format!("port {port} of {ip}"));
+        let place = self.ip.map_or(format!("port {port}"), |ip| format!("port {port} on {ip}"));
         match holder {
-            Some(holder) => format!("{place} is taken by {holder}"),
-            None => format!("{place} is taken by another program"),
+            Some(holder) => format!("{place} is in use by {holder}"),
+            None => format!("{place} is in use by another program"),
         }
     }
 }
@@ -212,12 +212,12 @@ fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
     let name = evidence.kind.as_str();
     let ended = match evidence.exit {
         Some(LastExit { signal: Some(9), .. }) => {
-            format!("{name} was killed (signal 9), perhaps by the kernel for want of memory")
+            format!("{name} was killed (signal 9), possibly by the kernel's OOM killer")
         }
-        Some(LastExit { signal: Some(signal), .. }) => format!("{name} ended by signal {signal}"),
-        Some(LastExit { code: Some(code), .. }) => format!("{name} ended with exit code {code}"),
-        Some(_) => format!("{name} ended"),
-        None => format!("{name} does not run"),
+        Some(LastExit { signal: Some(signal), .. }) => format!("{name} was terminated by signal {signal}"),
+        Some(LastExit { code: Some(code), .. }) => format!("{name} exited with code {code}"),
+        Some(_) => format!("{name} exited"),
+        None => format!("{name} is not running"),
     };
     let complains = |line: &&String| {
         let is_marked = ["[FTL]", "[ERR]", "❌", "FATAL"].iter().any(|mark| line.contains(mark));
@@ -229,8 +229,8 @@ fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
     let message = match telling {
         // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
         Some(line) if is_killed && !complains(&line) => ended.clone(),
-        Some(line) => format!("{ended}; it said {}", quote(line)),
-        None => format!("{ended}, and said nothing"),
+        Some(line) => format!("{ended}; from its log: {}", quote(line)),
+        None => format!("{ended}; its log is empty"),
     };
     Fault::new(Reason::EngineExited, message).withhold(ended)
 }

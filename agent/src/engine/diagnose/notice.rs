@@ -34,11 +34,11 @@ pub fn notice(telling: &[String]) -> Option<Fault> {
         Fault::new(reason, format!("{says}: {}", quote(said))).withhold(says)
     };
     let runtime = said(&["runtime forest: ", "runtime config: "]).map(|line| {
-        fault(Reason::NimsforestRuntime, "NimsForest runs, and what its forest.yaml describes does not", line)
+        fault(Reason::NimsforestRuntime, "NimsForest is running, but the components in its forest.yaml failed to start", line)
     });
     runtime.or_else(|| {
         let line = said(&["no AI API key found"])?;
-        Some(fault(Reason::NimsforestNoKey, "NimsForest has no key of an AI service", line))
+        Some(fault(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", line))
     })
 }
 

@@ -59,7 +59,7 @@ fn port_in_use_is_reported_with_its_owner() {
         spawn: None,
         holder: Some(&holder),
     });
-    assert_eq!(fault.message, "port 4222 of 127.0.0.1 is taken by pid 123 (nginx)");
+    assert_eq!(fault.message, "port 4222 on 127.0.0.1 is in use by pid 123 (nginx)");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn full_store_is_detected_while_the_engine_runs() {
     let (fault, line) = trouble(EngineKind::NatsServer, &lines).unwrap();
     assert_eq!(line, full);
     assert_eq!(fault.reason, Reason::EngineStore);
-    assert!(fault.message.starts_with("the store is full"), "{fault}");
+    assert!(fault.message.starts_with("the JetStream store is full"), "{fault}");
     let past = tail(&[full, START]);
     assert_eq!(trouble(EngineKind::NatsServer, &past), None);
     assert_eq!(trouble(EngineKind::NatsServer, &tail(&[START, "[FTL] bind: permission denied"])), None);
@@ -118,7 +118,7 @@ fn the_first_line_of_a_go_panic_is_quoted() {
     let line = "fatal error: failed to reserve page summary memory";
     let fault = fault_of(EngineKind::NatsServer, &[START, line, "", "runtime stack:"]);
     assert_eq!(fault.reason, Reason::EngineExited);
-    assert_eq!(fault.message, format!("the engine gave up: \"{line}\""));
+    assert_eq!(fault.message, format!("the engine crashed with a fatal error: \"{line}\""));
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn nimsforest_errors_have_their_own_reason_codes() {
         assert_eq!(
             fault_of(EngineKind::NatsServer, &[line]).reason,
             Reason::EngineExited,
-            "nats-server never means that: {line}"
+            "a NimsForest rule must not apply to nats-server: {line}"
         );
     }
 }
@@ -202,12 +202,12 @@ fn errors_from_a_previous_run_are_ignored() {
 fn unknown_failure_reports_the_exit_status_and_last_error_line() {
     let fault = fault_of(EngineKind::Nimsforest, &["❌ something new", "goodbye\u{1b}[0m"]);
     assert_eq!(fault.reason, Reason::EngineExited);
-    assert_eq!(fault.message, "nimsforest ended with exit code 1; it said \"❌ something new\"");
+    assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"❌ something new\"");
     let fault = fault_of(EngineKind::Nimsforest, &["goodbye\u{1b}[0m"]);
-    assert_eq!(fault.message, "nimsforest ended with exit code 1; it said \"goodbye\\u{1b}[0m\"");
+    assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"goodbye\\u{1b}[0m\"");
     let knock = "[7] [ERR] 127.0.0.1:47782 - rid:12 - TLS route handshake error: EOF";
-    let fault = fault_of(EngineKind::NatsServer, &["[7] [ERR] it hurts", knock]);
-    assert!(fault.message.ends_with("it said \"it hurts\""), "{}", fault.message);
+    let fault = fault_of(EngineKind::NatsServer, &["[7] [ERR] real error", knock]);
+    assert!(fault.message.ends_with("from its log: \"real error\""), "{}", fault.message);
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn sigkill_and_failed_spawn_are_reported() {
         kind: EngineKind::NatsServer,
         exit: None,
         tail: &[],
-        spawn: Some((SpawnKind::Missing, "there is no /opt/nats-server")),
+        spawn: Some((SpawnKind::Missing, "/opt/nats-server does not exist")),
         holder: None,
     };
-    assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "there is no /opt/nats-server"));
+    assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));
     evidence.spawn = None;
     let killed = LastExit { code: None, signal: Some(9), time: String::new() };
     evidence.exit = Some(&killed);

@@ -59,12 +59,12 @@ pub async fn fetch_http(download: &Download, target: &Path, bounds: Bounds) -> R
     };
     let sent = send_pieces(response, &download.url, &pieces).await;
     drop(pieces);
-    let written = writer.await.map_err(|err| failed(&download.url, format!("writing it: {err}")))?;
+    let written = writer.await.map_err(|err| failed(&download.url, format!("the write task failed: {err}")))?;
     // A failed writer closes the channel, so its error is the root cause.
     match (sent, written) {
         (_, Written::Failed(fault)) | (Err(fault), _) => Err(fault),
         (Ok(()), Written::Placed) => Ok(()),
-        (Ok(()), Written::Cut) => Err(failed(&download.url, "it ended early")),
+        (Ok(()), Written::Cut) => Err(failed(&download.url, "the transfer ended early")),
     }
 }
 
@@ -78,7 +78,7 @@ pub fn copy(source: &mut dyn Read, download: &Download, target: &Path, bounds: B
             Ok(0) => return sink.finish(),
             Ok(n) => sink.take(&piece[..n])?,
             Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(err) => return Err(failed(&download.url, format!("cannot read it: {err}"))),
+            Err(err) => return Err(failed(&download.url, format!("read error: {err}"))),
         }
     }
 }
@@ -97,7 +97,7 @@ async fn request(url: &Url, bounds: Bounds) -> Result<Response, Fault> {
         .map_err(|err| failed(url, chain(&err.without_url())))?;
     match response.status() {
         StatusCode::OK => Ok(response),
-        status => Err(failed(url, format!("the server answers {status}"))),
+        status => Err(failed(url, format!("the server responded with {status}"))),
     }
 }
 
@@ -180,7 +180,7 @@ impl<'a> Sink<'a> {
         let (found, expected) = (Sha256(self.hasher.finalize().into()), self.download.sha256);
         if found != expected {
             let url = printable(&self.download.url);
-            let message = format!("{url} has sha256 {found}, and {expected} is configured");
+            let message = format!("sha256 mismatch for {url}: expected {expected}, got {found}");
             return Err(Fault::new(Reason::DownloadSha256, message));
         }
         self.pending.commit().map_err(disk(&self.download.url))
@@ -188,12 +188,12 @@ impl<'a> Sink<'a> {
 }
 
 fn failed(url: &Url, why: impl AsRef<str>) -> Fault {
-    let message = format!("cannot download {}: {}", printable(url), why.as_ref());
+    let message = format!("failed to download {}: {}", printable(url), why.as_ref());
     Fault::new(Reason::DownloadFailed, message)
 }
 
 fn too_large(url: &Url, size: u64) -> Fault {
-    failed(url, format!("it is larger than {} MiB", size >> 20))
+    failed(url, format!("the file is larger than {} MiB", size >> 20))
 }
 
 fn disk(url: &Url) -> impl FnOnce(FileError) -> Fault {

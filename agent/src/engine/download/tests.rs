@@ -50,7 +50,7 @@ impl Place {
     #[track_caller]
     fn assert_untouched(&self) {
         assert_eq!(fs::read(self.target()).unwrap(), b"old");
-        assert_eq!(fs::read_dir(self.dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(fs::read_dir(self.dir.path()).unwrap().count(), 1, "no temporary file may remain");
     }
 }
 
@@ -99,10 +99,10 @@ async fn failed_download_keeps_the_existing_binary() {
     let endless = [chunked, vec![7; 200], b"\r\n0\r\n\r\n".to_vec()].concat();
     for (bytes, said) in [
         (answer("404 Not Found", 0, b""), "404 Not Found"),
-        (answer("200 OK", 50, b"cut"), "cannot download"),
+        (answer("200 OK", 50, b"cut"), "failed to download"),
         (answer("200 OK", 200, b"long"), "larger than"),
         (endless, "larger than"),
-        (b"nonsense\r\n\r\n".to_vec(), "cannot download"),
+        (b"nonsense\r\n\r\n".to_vec(), "failed to download"),
     ] {
         let place = Place::with_an_old_engine();
         let fault = place.fetch(serve(bytes), b"good", small).await.unwrap_err();
@@ -159,6 +159,6 @@ struct Broken;
 
 impl Read for Broken {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        Err(io::Error::other("the share went away"))
+        Err(io::Error::other("share disconnected"))
     }
 }

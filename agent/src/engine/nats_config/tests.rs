@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn record() -> Record {
-    let text = r#"{"founder":"n1","founding":"f","route":{"user":"route","password":"r0ute"},
+    let text = r#"{"founder":"n1","bootstrap_id":"f","route":{"user":"route","password":"r0ute"},
                    "sys":{"user":"agent","password":"s-ys"}}"#;
     Secrets::parse(text.as_bytes()).unwrap().record().unwrap().clone()
 }
@@ -186,7 +186,7 @@ fn config_includes_the_client_gate_file_only_when_enabled() {
         let role = Role::Engine { monitor: "[::]:8222".parse().unwrap(), takes_streams: true, has_door };
         render(Path::new("/x"), role, &[])
     };
-    assert!(text(true).contains("\ninclude \"nats-server.door\"\n"));
+    assert!(text(true).contains("\ninclude \"client-gate.conf\"\n"));
     assert!(!text(false).contains("include"));
 }
 

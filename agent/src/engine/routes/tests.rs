@@ -73,7 +73,7 @@ impl Model {
             self.closed += 1;
             assert!(
                 self.known_by.iter().any(|route| route.to == lost.to),
-                "nobody dials {} any more",
+                "the closed route to {} is never redialed",
                 lost.to
             );
         }
@@ -97,7 +97,7 @@ fn rotation_closes_no_connected_route_and_needs_one_reload() {
         let planned = config(record, false, 3);
         told += usize::from(is_due(&model.loaded, &planned, true));
         model.tell(&planned, true);
-        assert_eq!(model.loaded.rest(), planned.rest(), "password and user are read at once");
+        assert_eq!(model.loaded.rest(), planned.rest(), "the accepted credentials must be reloaded immediately");
     }
     assert_eq!(told, 2);
     // Add a node, then remove it.

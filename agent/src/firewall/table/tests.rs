@@ -38,8 +38,8 @@ fn readable(table: &Table) -> Vec<String> {
 fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
     let more = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
     insta::assert_snapshot!(readable(&table(more, &[("n-2", "fd00::2")])).join("\n"), @r"
-    forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata, not for guests
-    input: iifname == lo; accept # this machine
+    forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata service: no containers or VMs
+    input: iifname == lo; accept # loopback
     input: tcp dport == {set:[6222,6223]}; ip saddr == @peers4; accept # routes
     input: tcp dport == {set:[6222,6223]}; ip6 saddr == @peers6; accept # routes
     input: tcp dport == {set:[6222,6223]}; drop # routes
@@ -49,7 +49,7 @@ fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
     input: tcp dport == {set:[8222,8223]}; ip6 saddr == 2001:db8::7; accept # monitoring
     input: tcp dport == {set:[8222,8223]}; drop # monitoring
     input: tcp dport == {set:[4222,4223]}; drop # clients
-    output: ip daddr == 169.254.169.254; tcp dport == 80; skuid != 0; drop # metadata, for root only
+    output: ip daddr == 169.254.169.254; tcp dport == 80; skuid != 0; drop # metadata service: root only
     ");
 }
 
@@ -133,7 +133,7 @@ impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffleList for S {
 
 fn fate(table: &Table, port: u16, from: IpAddr) -> Fate {
     let ruleset = Ruleset::of(&table.objects);
-    let [input] = ruleset.inputs() else { panic!("one chain sees what comes in") };
+    let [input] = ruleset.inputs() else { panic!("expected exactly one input chain") };
     ruleset.fate(input, &Packet { port, v6: from.is_ipv6(), from: Some(from) })
 }
 

@@ -1,52 +1,53 @@
-// Asks for the page again whenever something has changed, and now and then, and puts its content in place. Without this the
-// page is as it was when it was asked for.
-const EVERY = 3000;
-let looks = false;
-let again = false;
-let news;
+// Keeps the page current: fetches it again on every event and at a fixed interval, and replaces its content. Without
+// this script the page shows the state at the time of the request.
+const REFRESH_INTERVAL_MS = 3000;
+let isRefreshing = false;
+let isRefreshQueued = false;
+let eventSource;
 
-async function look() {
+async function refresh() {
   if (document.hidden) return;
-  if (looks) { again = true; return; }
-  looks = true;
+  if (isRefreshing) { isRefreshQueued = true; return; }
+  isRefreshing = true;
   try {
-    const answer = await fetch("/", { cache: "no-store", signal: AbortSignal.timeout(EVERY) });
-    const next = new DOMParser().parseFromString(await answer.text(), "text/html");
-    const [old, main] = [document.querySelector("main"), next.querySelector("main")];
-    for (const now of old.querySelectorAll("details")) {
-      const later = main.querySelector(`#${CSS.escape(now.id)}`);
-      if (later && now.dataset.touched) { later.open = now.open; later.dataset.touched = "1"; }
+    const response = await fetch("/", { cache: "no-store", signal: AbortSignal.timeout(REFRESH_INTERVAL_MS) });
+    const newPage = new DOMParser().parseFromString(await response.text(), "text/html");
+    const oldMain = document.querySelector("main");
+    const newMain = newPage.querySelector("main");
+    for (const oldDetails of oldMain.querySelectorAll("details")) {
+      const newDetails = newMain.querySelector(`#${CSS.escape(oldDetails.id)}`);
+      if (newDetails && oldDetails.dataset.touched) { newDetails.open = oldDetails.open; newDetails.dataset.touched = "1"; }
     }
-    // Who is about to copy something keeps it.
-    const selects = !getSelection().isCollapsed && old.contains(getSelection().anchorNode);
-    if (old.innerHTML !== main.innerHTML && !selects) {
-      const places = [...old.querySelectorAll(".wide")].map((wide) => wide.scrollLeft);
-      const reachable = ".wide, summary";
-      const focused = [...old.querySelectorAll(reachable)].indexOf(document.activeElement);
-      old.replaceWith(document.adoptNode(main));
-      main.querySelectorAll(".wide").forEach((wide, n) => { wide.scrollLeft = places[n] ?? 0; });
-      if (focused >= 0) main.querySelectorAll(reachable)[focused]?.focus({ preventScroll: true });
+    // Do not replace the content while text is selected, because the user may be about to copy it.
+    const hasSelection = !getSelection().isCollapsed && oldMain.contains(getSelection().anchorNode);
+    if (oldMain.innerHTML !== newMain.innerHTML && !hasSelection) {
+      const scrollOffsets = [...oldMain.querySelectorAll(".scrollable")].map((element) => element.scrollLeft);
+      const focusable = ".scrollable, summary";
+      const focusIndex = [...oldMain.querySelectorAll(focusable)].indexOf(document.activeElement);
+      oldMain.replaceWith(document.adoptNode(newMain));
+      newMain.querySelectorAll(".scrollable").forEach((element, n) => { element.scrollLeft = scrollOffsets[n] ?? 0; });
+      if (focusIndex >= 0) newMain.querySelectorAll(focusable)[focusIndex]?.focus({ preventScroll: true });
     }
-    document.title = next.title;
-    document.body.classList.remove("silent");
+    document.title = newPage.title;
+    document.body.classList.remove("offline");
   } catch {
-    document.body.classList.add("silent");
+    document.body.classList.add("offline");
   }
-  looks = false;
-  if (again) { again = false; look(); }
+  isRefreshing = false;
+  if (isRefreshQueued) { isRefreshQueued = false; refresh(); }
 }
 
-// Browsers have few connections for a host: a page that nobody sees gives its own back.
-function listen() {
-  news?.close();
-  news = document.hidden ? undefined : new EventSource("/events?follow");
-  if (news) news.onmessage = look;
+// Browsers allow only a few connections per host, so a hidden page closes its event stream.
+function subscribe() {
+  eventSource?.close();
+  eventSource = document.hidden ? undefined : new EventSource("/events?follow");
+  if (eventSource) eventSource.onmessage = refresh;
 }
 
 document.addEventListener("click", (event) => {
   const details = event.target.closest("summary")?.parentElement;
   if (details) details.dataset.touched = "1";
 });
-document.addEventListener("visibilitychange", () => { listen(); look(); });
-listen();
-setInterval(look, EVERY);
+document.addEventListener("visibilitychange", () => { subscribe(); refresh(); });
+subscribe();
+setInterval(refresh, REFRESH_INTERVAL_MS);

@@ -20,13 +20,13 @@ pub(super) fn table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>
     html! {
         @if !streams.is_empty() {
             h2 { "Streams" }
-            div .wide tabindex="0" {
+            div .scrollable tabindex="0" {
                 table {
-                    thead { tr { @for head in ["stream", "leader", "other copies", "messages", "size"] { th scope="col" { (head) } } } }
+                    thead { tr { @for head in ["stream", "leader", "other replicas", "messages", "size"] { th scope="col" { (head) } } } }
                     tbody { @for stream in streams.iter().take(MOST) { (row(forest, stream, &is_silent)) } }
                 }
             }
-            @if streams.len() > MOST || !all_told { p .soft { "There are more: these are the largest." } }
+            @if streams.len() > MOST || !all_told { p .muted { "Only the largest streams are shown." } }
         }
     }
 }
@@ -36,8 +36,8 @@ fn row(forest: &str, stream: &StreamReport, is_silent: &dyn Fn(&str) -> bool) ->
         tr {
             th scope="row" { (stream.name) }
             @match &stream.leader {
-                Some(leader) => td { (short(leader, forest)) @if is_silent(leader) { " " span .warn { "silent" } } },
-                None => td .fail { "none: it takes nothing in" },
+                Some(leader) => td { (short(leader, forest)) @if is_silent(leader) { " " span .warn { "unreachable" } } },
+                None => td .fail { "none (cannot accept messages)" },
             }
             td {
                 @if stream.copies.is_empty() { "-" }
@@ -52,6 +52,6 @@ fn row(forest: &str, stream: &StreamReport, is_silent: &dyn Fn(&str) -> bool) ->
 fn place(forest: &str, copy: &CopyReport, is_silent: bool) -> Markup {
     html! {
         (short(&copy.node_id, forest))
-        @if is_silent { " " span .warn { "silent" } } @else if !copy.current { " " span .warn { @if copy.lag > 0 { (copy.lag) " behind" } @else { "behind" } } }
+        @if is_silent { " " span .warn { "unreachable" } } @else if !copy.current { " " span .warn { @if copy.lag > 0 { (copy.lag) " behind" } @else { "behind" } } }
     }
 }

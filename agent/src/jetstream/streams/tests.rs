@@ -39,7 +39,7 @@ fn stream_is_scaled_down_only_while_another_node_leads() {
     assert_eq!(due(&stream(2, "n2", &[("n1", true)]), &["n2"], false), Order::Lower(1));
     assert_eq!(due(&stream(3, "n2", &[("n3", true)]), &["n2", "n3"], false), Order::Lower(2));
     let raising = Stream { settling: true, ..stream(2, "n1", &[("n2", true)]) };
-    assert_eq!(due(&raising, &["n2"], false), Order::Wait, "it has not caught up");
+    assert_eq!(due(&raising, &["n2"], false), Order::Wait, "the new replica has not caught up");
     let all = stream(3, "n2", &[("n1", true), ("n3", true)]);
     assert_eq!(due(&all, &["n2", "n3"], false), Order::GiveUp);
     assert_eq!(asked(&all, &["n2", "n3"], false, true), Order::Lower(2));
@@ -52,7 +52,7 @@ fn replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
     assert_eq!(due(&stream(3, "n2", &[("n1", true), ("n3", true)]), &stay, false), Order::GiveUp);
     assert_eq!(due(&stream(3, "n2", &[("n1", true), ("n3", false)]), &stay, false), Order::Wait);
     assert_eq!(due(&stream(2, "n2", &[("n1", true)]), &stay, false), Order::GiveUp);
-    assert_eq!(due(&stream(2, "n1", &[("n9", false)]), &stay, false), Order::Wait, "the other is dead");
+    assert_eq!(due(&stream(2, "n1", &[("n9", false)]), &stay, false), Order::Wait, "the only other replica is on a dead node");
 }
 
 #[test]
@@ -107,7 +107,7 @@ impl World {
             Order::Settled => {}
             Order::StepDown => {
                 let next = self.peers.iter().find(|(name, current)| *name != self.leader && *current);
-                self.leader = next.expect("another can lead").0.clone();
+                self.leader = next.expect("a current follower exists").0.clone();
             }
             Order::Lower(count) => {
                 self.replicas = *count;
@@ -134,7 +134,7 @@ impl World {
                 self.pinned = true;
             }
             Order::Unpin => self.pinned = false,
-            Order::Lead(_) | Order::Join(_) => panic!("only where no server has a tag"),
+            Order::Lead(_) | Order::Join(_) => panic!("this step is only planned for untagged servers"),
         }
     }
 }
@@ -164,13 +164,13 @@ proptest! {
                 continue;
             }
             world.carry_out(&due);
-            prop_assert!(world.whole() > 0, "{due:?} took the last: {world:?}");
+            prop_assert!(world.whole() > 0, "{due:?} removed the last current replica: {world:?}");
             prop_assert!(world.peers.iter().any(|(name, current)| *name == world.leader && *current), "{world:?}");
         }
         for _ in 0..20 {
             let due = asked(&world.seen(), &world.stay(), world.pinned, world.refused);
             world.carry_out(&due);
-            prop_assert!(world.whole() > 0, "{due:?} took the last: {world:?}");
+            prop_assert!(world.whole() > 0, "{due:?} removed the last current replica: {world:?}");
         }
         prop_assert_eq!(due(&world.seen(), &world.stay(), world.pinned), Order::Settled, "{:?}", &world);
         prop_assert!(!world.seen().is_on("n1") && !world.pinned);

@@ -16,8 +16,8 @@ use crate::jetstream::monitor::Unanswered;
 
 /// Name of the lease stream.
 pub const STREAM: &str = "FOREST_AGENTS";
-const CLAIM: &str = "FOREST_AGENTS.claim";
-const WISH: &str = "FOREST_AGENTS.wish";
+const CLAIM: &str = "FOREST_AGENTS.lease";
+const WISH: &str = "FOREST_AGENTS.promote";
 /// Request timeout. A response takes milliseconds, and none arrives during a leader change.
 const ANSWER: Duration = Duration::from_millis(1500);
 /// Text of the server's error for a mismatch of the expected sequence number.
@@ -68,14 +68,14 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates a client that uses the connection `api`.
+    /// Creates a client that uses the connection `nats`.
     #[must_use]
     pub fn of(api: Api) -> Self {
         let context = ContextBuilder::new().timeout(ANSWER).ack_timeout(ANSWER);
         Self { jetstream: context.build(api.client().clone()), api }
     }
 
-    /// Creates the stream with `copies` replicas, unless it exists.
+    /// Creates the stream with `replicas` replicas, unless it exists.
     ///
     /// # Errors
     /// Fails if a request times out or is rejected.
@@ -84,7 +84,7 @@ impl Ledger {
         let config = json!({
             "name": STREAM, "subjects": [format!("{STREAM}.>")], "retention": "limits", "storage": "file",
             "max_msgs_per_subject": 1, "max_bytes": MOST_BYTES, "discard": "old", "allow_direct": false,
-            "num_replicas": copies, "description": "which node runs NimsForest",
+            "num_replicas": copies, "description": "leader lease for NimsForest failover",
         });
         if super::super::streams::stream(&self.api, STREAM).await?.is_none() {
             self.api.ask(&format!("STREAM.CREATE.{STREAM}"), &config).await?;
@@ -103,8 +103,8 @@ impl Ledger {
         Ok(Some(Found { claim, sequence }))
     }
 
-    /// Writes the lease if the subject's last sequence number is `follows`. Returns the new sequence number, or `None`
-    /// on a mismatch.
+    /// Writes the lease if the subject's last sequence number is `expected_sequence`. Returns the new sequence number,
+    /// or `None` on a mismatch.
     ///
     /// # Errors
     /// Fails if no acknowledgement arrives. The lease may have been written anyway.

@@ -70,7 +70,7 @@ fn rejected_renewal_restarts_at_sequence_zero_if_the_stream_was_lost() {
     let (claim, _) = tenure.renew(false, at(1)).unwrap();
     tenure.wrote(&claim, None, at(1));
     tenure.saw(None, at(2));
-    assert_eq!(tenure.renew(false, at(2)).unwrap().1, 0, "the stream was lost, and is another");
+    assert_eq!(tenure.renew(false, at(2)).unwrap().1, 0, "the lease stream was recreated");
 }
 
 #[test]

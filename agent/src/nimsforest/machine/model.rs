@@ -91,7 +91,7 @@ impl Forest {
             leaver: None,
             planted: count,
             claim: None,
-            streams: [LEDGER, RIVER, HUMUS, SOIL].map(stream).to_vec(),
+            streams: [STREAM, RIVER, HUMUS, SOIL].map(stream).to_vec(),
             leader: names[0].clone(),
             observers: 0,
             bound: None,
@@ -145,7 +145,7 @@ impl Forest {
         self.nodes.iter().filter(|(_, node)| runs(node)).map(|(name, _)| name).collect()
     }
 
-    /// Runs one controller iteration on the node `name`. With `lost`, the acknowledgement of its lease write is
+    /// Runs one controller iteration on the node `name`. With `ack_lost`, the acknowledgement of its lease write is
     /// dropped.
     fn turn(&mut self, name: &str, lost: bool) {
         let mut node = self.nodes[name].clone();
@@ -238,7 +238,7 @@ impl Forest {
                 assert!(self.observers == 0 && self.bound.is_none());
                 // A leaving node is not a candidate for leadership.
                 let could = self.reached().intersection(&self.stay()).count();
-                assert!(self.leader != name || could < 2, "somebody else could lead");
+                assert!(self.leader != name || could < 2, "started on the meta leader although another node could lead");
                 let led = |stream: &Stream| stream.leader.as_deref() == Some(name) && stream.replicas > 1;
                 assert!(!self.streams.iter().any(led));
                 (node.program, node.comes) = (Program::Nothing, Some((Program::Nimsforest, self.now + 2)));
@@ -263,12 +263,12 @@ impl Forest {
                 });
             }
             Next::Lower(stream) => {
-                assert!(stream == LEDGER || !river_is_read, "{stream} loses a copy while it is read");
-                assert!(stream == RIVER || self.stay().len() < ENOUGH, "{stream} is to have three");
+                assert!(stream == STREAM || !river_is_read, "{stream} lost a replica while being read");
+                assert!(stream == RIVER || self.stay().len() < ENOUGH, "{stream} must keep three replicas");
                 self.stream(&stream, |stream| (stream.replicas, stream.others) = (1, Vec::new()));
             }
             Next::Release(stream, gone) => {
-                assert!(stream == LEDGER || !river_is_read, "{stream} loses a copy while it is read");
+                assert!(stream == STREAM || !river_is_read, "{stream} lost a replica while being read");
                 let nodes: Vec<_> = self.nodes.keys().cloned().collect();
                 self.stream(&stream, |stream| {
                     assert!(stream.leader.as_ref() != Some(&gone) && !stream.others.is_empty());
@@ -277,7 +277,7 @@ impl Forest {
                     stream.others.extend(free.map(|name| (name, true)));
                 });
             }
-            Next::Make(_) => panic!("they are there"),
+            Next::Make(_) => panic!("the streams already exist"),
             Next::Lead(Led::Decomposer, _) | Next::Rest | Next::Wait(_) | Next::Take | Next::GiveUp(_) => {}
         }
     }
@@ -366,7 +366,7 @@ impl Forest {
             self.turn(&name, lost);
         }
         self.let_go();
-        assert!(self.active().len() <= 1, "two at once: {:?}", self.active());
+        assert!(self.active().len() <= 1, "NimsForest runs on more than one node: {:?}", self.active());
     }
 }
 

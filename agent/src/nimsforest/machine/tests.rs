@@ -32,7 +32,7 @@ fn stream(name: &str, leader: &str, others: &[&str]) -> Stream {
 /// Returns the inputs of n1 in a forest of `count` nodes. It holds the lease and is ready to start NimsForest.
 fn scene(count: usize) -> Scene {
     let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
-    let names = [LEDGER, RIVER, HUMUS, SOIL];
+    let names = [STREAM, RIVER, HUMUS, SOIL];
     let streams = match count {
         1 | 2 => names.map(|name| stream(name, "n1", &[])),
         _ => names.map(|name| stream(name, "n2", &["n1", "n3"])),
@@ -163,7 +163,7 @@ fn standby_server_transfers_all_leaderships_before_the_start() {
     let lead = |led| Next::Lead(led, "n2".to_owned());
     let meta = scene(3).with(|scene| scene.group.leader = "n1".to_owned());
     assert_eq!(meta.next(), lead(Led::Meta));
-    for (index, name) in [LEDGER, RIVER, HUMUS, SOIL].into_iter().enumerate() {
+    for (index, name) in [STREAM, RIVER, HUMUS, SOIL].into_iter().enumerate() {
         let led = scene(3).with(|scene| scene.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
         assert_eq!(led.next(), lead(Led::Stream(name.to_owned())));
     }
@@ -181,7 +181,7 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
     assert_eq!(led_by("n1").runs().next(), Next::Wait(Wait::Lead));
     assert_eq!(led_by("n2").runs().next(), Next::End(End::Moving));
     assert_eq!(led_by("n1").runs().with(|scene| scene.lingers = false).next(), Next::End(End::Moving));
-    assert_eq!(led_by("n1").runs().down("n2").next(), Next::End(End::Moving), "nobody else could lead");
+    assert_eq!(led_by("n1").runs().down("n2").next(), Next::End(End::Moving), "no other node can lead");
     // Exactly one standby node takes meta leadership from the holder.
     let beside = |holder: &str| {
         let standing = Standing::Others(holder.to_owned());
@@ -196,7 +196,7 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
         scene.nodes.insert("n0".to_owned());
         scene.group.members.push(Member { name: "n0".to_owned(), current: true });
     });
-    assert_eq!(last.next(), stands_by("n2"), "n0 does it");
+    assert_eq!(last.next(), stands_by("n2"), "n0 is the first standby node");
     // The node named in the lease becomes meta leader once.
     let named = |leader: &str| {
         beside("n2")
@@ -268,7 +268,7 @@ fn lease_is_handed_over_on_promote_leave_or_repeated_failure() {
     assert_eq!(goes(2).runs().next(), Next::End(End::HandsOver("n2".to_owned())));
     assert_eq!(goes(1).next(), Next::Start);
     let free = || goes(3).with(|scene| scene.standing = Standing::Free);
-    assert_eq!(free().next(), Next::Take, "others may have to wait until it is given up");
+    assert_eq!(free().next(), Next::Take, "the lease is reacquired in order to release it");
     let given_up = free().with(|scene| scene.claim.holder = String::new());
     assert_eq!(given_up.next(), Next::Wait(Wait::Other("n2".to_owned())));
     let failed = scene(3).with(|scene| scene.tries = TRIES);
@@ -286,19 +286,19 @@ fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped()
     });
     assert_eq!(early.next(), Next::Wait(Wait::Witness));
     let single = |mut scene: Scene| {
-        scene.contents.streams = [LEDGER, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
+        scene.contents.streams = [STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
         scene
     };
-    assert_eq!(single(scene(3)).next(), Next::Raise(LEDGER.to_owned(), 3));
+    assert_eq!(single(scene(3)).next(), Next::Raise(STREAM.to_owned(), 3));
     // One of three nodes leaves. All streams first move to this node, so that they depend on no other.
     let two = || scene(3).leaves("n3");
     assert_eq!(two().runs().next(), Next::End(End::Moving));
-    assert_eq!(two().next(), Next::Lead(Led::Stream(LEDGER.to_owned()), "n1".to_owned()));
+    assert_eq!(two().next(), Next::Lead(Led::Stream(STREAM.to_owned()), "n1".to_owned()));
     let led = two().with(|scene| {
         scene.contents.streams =
-            [LEDGER, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
+            [STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
     });
-    assert_eq!(led.next(), Next::Lower(LEDGER.to_owned()));
+    assert_eq!(led.next(), Next::Lower(STREAM.to_owned()));
     assert_eq!(single(two()).next(), Next::Start);
     assert_eq!(single(two()).runs().next(), Next::Rest);
 }
@@ -310,7 +310,7 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         scene(4).leaves("n4").with(|scene| scene.contents.streams[1] = river)
     };
     let lead = |to: &str| Next::Lead(Led::Stream(RIVER.to_owned()), to.to_owned());
-    assert_eq!(river("n2", &["n1", "n3"]).runs().next(), Next::Rest, "it has none");
+    assert_eq!(river("n2", &["n1", "n3"]).runs().next(), Next::Rest, "n4 has no replica");
     assert_eq!(river("n2", &["n1", "n4"]).runs().next(), Next::End(End::Moving));
     let released = Next::Release(RIVER.to_owned(), "n4".to_owned());
     assert_eq!(river("n2", &["n1", "n4"]).next(), released);
@@ -320,8 +320,8 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
     assert_eq!(river("n2", &[]).runs().next(), Next::Rest);
     // The lease stream can move while NimsForest runs, because it has no reader that could miss a message.
     let ledger = scene(4).leaves("n4").runs();
-    let ledger = ledger.with(|scene| scene.contents.streams[0] = stream(LEDGER, "n2", &["n1", "n4"]));
-    assert_eq!(ledger.next(), Next::Release(LEDGER.to_owned(), "n4".to_owned()));
+    let ledger = ledger.with(|scene| scene.contents.streams[0] = stream(STREAM, "n2", &["n1", "n4"]));
+    assert_eq!(ledger.next(), Next::Release(STREAM.to_owned(), "n4".to_owned()));
 }
 
 #[test]

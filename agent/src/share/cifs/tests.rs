@@ -67,7 +67,7 @@ fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
     let address = "192.0.2.1:445".parse().unwrap();
     let fault = Request::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
     assert_eq!(fault.reason, Reason::ShareMountFailed);
-    assert!(fault.message.contains("longer than the 4096"), "{fault}");
+    assert!(fault.message.contains("exceed the 4096-byte limit"), "{fault}");
     assert!(!fault.message.contains("s3cret"));
     let fault = Request::new(&share(&["a\0b"]), address, &Secret::from("s3cret")).unwrap_err();
     assert!(fault.message.contains("NUL"), "{fault}");

@@ -15,7 +15,7 @@ fn blocked() -> (mpsc::Sender<()>, impl FnOnce() -> u32 + Send + 'static) {
 
 #[tokio::test]
 async fn jobs_run_sequentially_on_one_named_thread() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let mut threads = Vec::new();
     for n in 0..3 {
         let job = move || (n, thread::current().id(), thread::current().name().map(str::to_owned));
@@ -23,12 +23,12 @@ async fn jobs_run_sequentially_on_one_named_thread() {
     }
     assert_eq!(threads.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 1, 2]);
     assert!(threads.iter().all(|it| it.1 == threads[0].1));
-    assert_eq!(threads[0].2.as_deref(), Some("lane-test"));
+    assert_eq!(threads[0].2.as_deref(), Some("worker-test"));
 }
 
 #[tokio::test]
 async fn idle_waits_for_the_running_job_with_a_timeout() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     assert!(lane.idle(Duration::ZERO).await);
     let (release, job) = blocked();
     let running = lane.run("running", LONG, job);
@@ -42,7 +42,7 @@ async fn idle_waits_for_the_running_job_with_a_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn overdue_job_is_reported_to_its_caller_and_immediately_to_later_callers() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let (release, job) = blocked();
     let begun = Instant::now();
     let first = lane.run("reading the share", LONG, job).await.unwrap_err();
@@ -58,13 +58,13 @@ async fn overdue_job_is_reported_to_its_caller_and_immediately_to_later_callers(
             matches!(next, LaneError::Hung { what, since } if what == "reading the share" && since == begun)
         );
     }
-    assert_eq!(begun.elapsed().as_secs(), LONG.as_secs(), "nobody waited");
+    assert_eq!(begun.elapsed().as_secs(), LONG.as_secs(), "later callers should fail without waiting");
     drop(release);
 }
 
 #[tokio::test]
 async fn late_result_is_dropped_and_the_worker_becomes_free() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let (release, job) = blocked();
     let dropped = Arc::new(());
     let held = Arc::clone(&dropped);
@@ -80,13 +80,13 @@ async fn late_result_is_dropped_and_the_worker_becomes_free() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LONG, free).await.expect("the lane is free again");
+    timeout(LONG, free).await.expect("the worker should become free");
     assert_eq!(Arc::strong_count(&dropped), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn queued_caller_times_out_at_its_own_deadline() {
-    let lane = Arc::new(Lane::new("lane-test"));
+    let lane = Arc::new(Lane::new("worker-test"));
     let (release, job) = blocked();
     let first = tokio::spawn({
         let lane = Arc::clone(&lane);
@@ -103,7 +103,7 @@ async fn queued_caller_times_out_at_its_own_deadline() {
 
 #[tokio::test]
 async fn all_queued_jobs_run_once_the_worker_is_free() {
-    let lane = Arc::new(Lane::new("lane-test"));
+    let lane = Arc::new(Lane::new("worker-test"));
     let (release, job) = blocked();
     let mut all = vec![tokio::spawn({
         let lane = Arc::clone(&lane);
@@ -124,7 +124,7 @@ async fn all_queued_jobs_run_once_the_worker_is_free() {
 
 #[tokio::test]
 async fn job_of_a_cancelled_caller_keeps_running_with_its_deadline() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let (release, job) = blocked();
     {
         let call = lane.run("abandoned", SHORT, job);
@@ -139,7 +139,7 @@ async fn job_of_a_cancelled_caller_keeps_running_with_its_deadline() {
 
 #[tokio::test]
 async fn job_panic_is_reported_and_the_worker_survives() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let err = lane.run("breaking", LONG, || -> u32 { panic!("bad {}", 7) }).await.unwrap_err();
     assert_eq!(err.to_string(), "breaking panicked: bad 7");
     assert_eq!(lane.run("next", LONG, || 3).await.unwrap(), 3);
@@ -147,7 +147,7 @@ async fn job_panic_is_reported_and_the_worker_survives() {
 
 #[tokio::test]
 async fn dropping_the_worker_does_not_wait_for_its_job() {
-    let lane = Lane::new("lane-test");
+    let lane = Lane::new("worker-test");
     let (release, job) = blocked();
     assert!(lane.run("stuck", SHORT, job).await.is_err());
     drop(lane);

@@ -171,7 +171,7 @@ async fn absent_share_is_reported_and_then_mounted_once() {
     let step = given.step(&["127.0.0.1"]);
     let fault = step.look().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareNotMounted);
-    assert_eq!(fault.message, "nothing is mounted at /mnt/forest; //box.test/backup belongs there");
+    assert_eq!(fault.message, "nothing is mounted at /mnt/forest (expected //box.test/backup)");
     assert_eq!(step.act().await.unwrap().mount.source, source(&given.share));
     step.act().await.unwrap();
     assert_eq!(given.kernel.done(), ["create", "mount"]);
@@ -213,7 +213,7 @@ async fn mount_fails_on_a_reset_connection_and_does_not_retry_a_wrong_password()
     let fault = given.step(&["127.0.0.1"]).act().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareWrongPassword);
     assert!(!fault.message.contains("s3cret"));
-    assert_eq!(given.kernel.state().answers.len(), 1, "asked once");
+    assert_eq!(given.kernel.state().answers.len(), 1, "a rejected password should not be retried");
 }
 
 /// After a password change the old mount only ever reports `EHOSTDOWN`. Only a new mount reveals the real cause.
@@ -225,7 +225,7 @@ async fn remounting_a_dead_mount_reveals_a_changed_password() {
     given.kernel.state().answers.push_back(Errno::ACCESS);
     let fault = given.step(&["127.0.0.1"]).act().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareWrongPassword, "{fault}");
-    given.step(&["127.0.0.1"]).act().await.expect("the right one is there again");
+    given.step(&["127.0.0.1"]).act().await.expect("the mount should succeed once the password is accepted");
 }
 
 #[tokio::test]
@@ -313,14 +313,14 @@ async fn hung_mount_call_is_reported_and_its_mount_found_when_it_returns() {
         let fault = step.act().await.unwrap_err();
         assert_eq!(fault.reason, Reason::ShareHung);
         assert!(
-            fault.message.contains("mounting //box.test/backup at /mnt/forest has not come back"),
+            fault.message.contains("mounting //box.test/backup at /mnt/forest has been blocked"),
             "{fault}"
         );
     }
-    assert_eq!(given.kernel.done(), ["create", "mount"], "one call hangs, no second one");
+    assert_eq!(given.kernel.done(), ["create", "mount"], "no second mount should start while one is blocked");
     drop(release);
     let found = async { while step.look().await.is_err() {} };
-    timeout(LONG, found).await.expect("the late mount is found");
+    timeout(LONG, found).await.expect("the probe should find the late mount");
     step.act().await.unwrap();
     assert_eq!(given.kernel.done(), ["create", "mount"]);
 }
@@ -343,7 +343,7 @@ async fn hung_share_is_distinguished_from_an_unreachable_server() {
         for _ in 0..2 {
             let fault = step.look().await.unwrap_err();
             assert_eq!(fault.reason, reason, "{fault}");
-            assert!(fault.message.contains("a look at /mnt/forest has not come back"), "{fault}");
+            assert!(fault.message.contains("probing /mnt/forest has been blocked"), "{fault}");
         }
     }
 }

@@ -40,14 +40,14 @@ impl EngineStep {
         match wanted {
             Wanted::Stop(reason) => {
                 self.stop(&reason);
-                Ok(format!("the engine is to stop: {reason}"))
+                Ok(format!("stopping the engine: {reason}"))
             }
             Wanted::Retire(reason) => {
                 if let Some(pid) = seen.engine.pid.filter(|_| seen.runs_server(&self.settings)) {
                     lame_duck::retire(pid, &self.settings.state_dir.join("log/engine.log")).await;
                 }
                 self.stop(&reason);
-                Ok(format!("the engine has let its clients go, and stops: {reason}"))
+                Ok(format!("stopping the engine after lame duck mode: {reason}"))
             }
             Wanted::Hold(fault) | Wanted::Displaced(fault) => {
                 self.stop(&fault.message);
@@ -56,14 +56,14 @@ impl EngineStep {
             Wanted::Turn(stale, expects) => {
                 let node = self.settings.node.clone();
                 let take = move |secrets: &Secrets| secrets.take_turn(&node, expects, &stale);
-                let who = if self.turn(&seen, take).await? { "this node's" } else { "another's" };
-                Ok(format!("it is {who} turn to join the group"))
+                let who = if self.turn(&seen, take).await? { "this node" } else { "another node" };
+                Ok(format!("{who} holds the slot to join the meta group"))
             }
             Wanted::Pair => {
                 let node = self.settings.node.clone();
                 let is_partner = self.turn(&seen, move |secrets| secrets.pair_with(&node)).await?;
                 let who = if is_partner { "this node" } else { "another server" };
-                Ok(format!("{who} makes the group with the founder"))
+                Ok(format!("{who} bootstraps the meta group together with the founder"))
             }
             Wanted::Alone(planned, fault) => self.start_alone(*planned, &fault).await,
             Wanted::Run(run) => {
@@ -90,12 +90,12 @@ impl EngineStep {
         change: impl Fn(&Secrets) -> Option<Secrets> + Send + 'static,
     ) -> Result<bool, Fault> {
         let Some(dir) = &seen.dir else {
-            return Err(Fault::new(Reason::WaitsForFounder, "the share's directory went away"));
+            return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
         self.keeper.update(dir, move |secrets| Ok(change(secrets))).await
     }
 
-    /// Validates and writes the configuration, requests a run from the supervisor, and then performs `next`.
+    /// Validates and writes the configuration, requests a run from the supervisor, and then performs `action`.
     async fn run_by(&self, run: Run, next: Next, seen: &Seen) -> Result<String, Fault> {
         let step = self.clone();
         let (run, draft) = off_thread(move || step.prepare(run)).await?;
@@ -117,10 +117,10 @@ impl EngineStep {
         self.memory().asks(Asked::Run(Box::new(planned.clone())));
         self.want(Want::Run(planned.command.clone()));
         match next {
-            Next::GoOn => Ok(format!("the engine is to run by {}", planned.file.display())),
+            Next::GoOn => Ok(format!("running the engine with config {}", planned.file.display())),
             Next::Tell(pid, config) => {
                 self.tell(pid, config, planned).await?;
-                Ok(format!("the engine (pid {pid}) has read its configuration"))
+                Ok(format!("reloaded the configuration of the engine (pid {pid})"))
             }
             Next::Renew(renewal) => self.renew(seen, renewal).await,
             Next::Swap(pid) => {
@@ -132,7 +132,7 @@ impl EngineStep {
             Next::End(pid, why) => {
                 self.want(Want::Replace { pid });
                 self.memory().makes_way(pid, Instant::now());
-                Ok(format!("NimsForest (pid {pid}) makes way for a nats-server: {why}"))
+                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {why}"))
             }
         }
     }
@@ -156,7 +156,7 @@ impl EngineStep {
         Ok((run, draft))
     }
 
-    /// Reloads the server `pid` with `config`, and then writes the `planned` configuration for its next start.
+    /// Reloads the server `pid` with `config`, and then writes the `spec` configuration for its next start.
     async fn tell(&self, pid: u32, config: Config, planned: Planned) -> Result<(), Fault> {
         let passing = Planned { text: config.clone(), ..planned.clone() };
         let behind = BehindFile::new(&self.settings);

@@ -213,11 +213,11 @@ pub(super) fn decide(
         }
         Wanted::Hold(fault) => Verdict::Waits(fault.clone()),
         Wanted::Alone(..) if child == ChildView::default() || child.stopped => {
-            due(Reason::EngineStarting, "NimsForest is to be started for the first time")
+            due(Reason::EngineStarting, "NimsForest has not been started yet")
         }
         Wanted::Alone(_, fault) => Verdict::Waits(fault.clone()),
         Wanted::Turn(..) | Wanted::Pair => {
-            due(Reason::WaitsForFounder, "the engine joins as soon as it is its turn")
+            due(Reason::WaitsForFounder, "the engine is waiting for its slot to join the meta group")
         }
         Wanted::Run(run) => decide_run(inputs, run, memory, &mut notes),
     };
@@ -229,15 +229,15 @@ fn decide_run(inputs: &Inputs<'_>, run: &Run, memory: &mut Memory, notes: &mut V
     let of_process = decide_process(inputs, run, memory, notes);
     let is_asked = matches!(&memory.asked, Some(Asked::Run(asked)) if **asked == *planned);
     let missing = if run.ends_turn {
-        "the engine has joined, and its turn is not ended yet"
+        "the engine has joined the meta group but has not released its join slot yet"
     } else if let Some(fault) = &found.no_account {
         // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
         return Verdict::Waits(fault.clone());
     } else if !is_asked || found.written.is_none() || inputs.child.stopped {
         // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
-        "the engine does not run by its present configuration yet"
+        "the engine is not running with the current configuration yet"
     } else if matches!(run.note, Some((_, Phase::Founding | Phase::Joining))) {
-        "the engine is to join anew"
+        "the engine must join the meta group again"
     } else {
         // Persist these again in case their files were lost.
         notes.extend([Note::Limits(run.limits), Note::Certificate]);
@@ -278,7 +278,7 @@ fn decide_process(
     }
     if let (Some(pid), Some(fault)) = (inputs.child.pid, &found.withheld) {
         let message =
-            format!("{}; the engine that runs (pid {pid}) goes on, and must not end", fault.message);
+            format!("{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops", fault.message);
         return Verdict::Waits(Fault { message, ..fault.clone() });
     }
     // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
@@ -289,24 +289,24 @@ fn decide_process(
     match found.swap.as_ref().map(|swap| swap::next(swap, memory.made_way)) {
         Some(swap::Next::Wait(fault)) => Verdict::Waits(fault),
         Some(swap::Next::Swap(pid)) => {
-            let message = "NimsForest is to take the place of the server that makes its store ready";
+            let message = "NimsForest has not replaced the standby nats-server yet";
             mending(message.to_owned(), Next::Swap(pid))
         }
         Some(swap::Next::End(pid, why)) => {
-            mending(format!("NimsForest is to be started anew: {why}"), Next::End(pid, why))
+            mending(format!("NimsForest must be restarted: {why}"), Next::End(pid, why))
         }
         Some(swap::Next::Leave) | None => {
             let wanted = run.application.as_ref().unwrap_or(planned);
             let (program, file) = (wanted.command.program.display(), wanted.file.display());
-            Verdict::Stands(format!("{program} is wanted, by {file}"))
+            Verdict::Stands(format!("set to run {program} with config {file}"))
         }
     }
 }
 
 fn restart_needed(pid: u32) -> Fault {
     let message = format!(
-        "the engine (pid {pid}) was started with other values of node_id, listen or engine than agent.yaml has now, its \
-         variables and files among them"
+        "the engine (pid {pid}) needs a restart: node_id, listen or engine (including its environment \
+         variables and files) changed in agent.yaml since it started"
     );
     Fault::new(Reason::EngineRestartNeeded, message)
 }
@@ -320,9 +320,10 @@ fn tell(
     notes: &mut Vec<Note>,
 ) -> Option<Verdict<Next>> {
     let fault = if is_unread(inputs, planned, pid, memory, notes) {
-        Fault::new(Reason::EngineReloadSilent, "the engine has not read its new configuration yet")
+        Fault::new(Reason::EngineReloadSilent, "the engine has not reloaded its new configuration yet")
     } else if is_deaf(inputs, memory) {
-        let message = "the engine does not hear all servers of its cluster; it is to be reloaded";
+        let message = "the JetStream API is unreachable from the engine although there is a meta leader; the engine \
+             needs a reload";
         Fault::new(Reason::JetstreamNoAnswer, message)
     } else {
         return None;

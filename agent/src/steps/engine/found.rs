@@ -46,7 +46,7 @@ impl EngineStep {
         Ok(version.is_some_and(needs_door))
     }
 
-    /// Collects the actual state to compare with `wanted`.
+    /// Collects the actual state to compare with `desired`.
     pub(super) fn found<'a>(&self, seen: &'a Seen, wanted: &Wanted) -> Result<Inputs<'a>, Fault> {
         let (view, settings) = (&seen.view, &*self.settings);
         let answers = seen.engine.pid.filter(|pid| view.answers == Some(*pid));

@@ -29,7 +29,7 @@ impl EngineStep {
         if self.server.due(seen)?.is_none() {
             if !path.exists() {
                 let message =
-                    format!("there is no {}, which is to stand in NimsForest's place", path.display());
+                    format!("the standby nats-server binary {} for NimsForest does not exist", path.display());
                 let fault = Fault::new(Reason::NimsforestNoServer, message);
                 return Err(match self.inside.version() {
                     Some(version) => fault.advise(plain::advice(version)),
@@ -55,7 +55,7 @@ impl EngineStep {
         }
         let begins = !self.memory().has_asked() && seen.lives.lasts(Instant::now()) < ANSWERS;
         if begins && self.inside.version().is_none() {
-            let message = "NimsForest runs, and has not said yet which NATS server it has inside";
+            let message = "NimsForest is running but has not reported its embedded NATS server version yet";
             return Err(Fault::new(Reason::EngineStarting, message));
         }
         Ok(None)
@@ -79,7 +79,7 @@ impl EngineStep {
         let written = planned.clone();
         off_thread(move || written.write()).await?;
         let reason = format!(
-            "NimsForest is started on an empty store, and could not be started again: {}",
+            "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
             fault.message
         );
         self.want(Want::Once { instead_of: None, command: planned.command, reason: reason.clone() });
@@ -107,7 +107,7 @@ mod tests {
     fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        fs::write(at("forest"), "nobody can tell").unwrap();
+        fs::write(at("forest"), "no version info").unwrap();
         fs::write(at("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n").unwrap();
         fs::set_permissions(at("server"), fs::Permissions::from_mode(0o755)).unwrap();
         let text = format!(
@@ -131,6 +131,6 @@ mod tests {
         assert_eq!(refused(&with(None, None)), Reason::EngineStarting);
         assert_eq!(refused(&with(Some(7), Some(Version::new(2, 12, 3)))), Reason::NimsforestNoServer);
         assert_eq!(step.program(&with(Some(7), Some(Version::new(2, 15, 0)))), Ok(at("server")));
-        assert_eq!(step.program(&Seen::default()), Ok(at("server")), "nobody can tell");
+        assert_eq!(step.program(&Seen::default()), Ok(at("server")), "any standby server is accepted if the embedded version is unknown");
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Returns an operator-requested restart of the process `pid`.
     pub(super) fn asked(pid: u32) -> Self {
-        let fault = Fault::new(Reason::EngineStarting, "the engine is to be restarted");
+        let fault = Fault::new(Reason::EngineStarting, "a restart of the engine was requested");
         Self { pid, illness: None, next: Next::Go, fault }
     }
 }
@@ -61,7 +61,7 @@ impl EngineStep {
             let (next, ill) = (self.next(seen, &ailing)?, ailing.fault(self.settings.hung_after));
             let fault = match &next {
                 Next::Wait(what) => {
-                    Fault::new(ill.reason, format!("{}; it waits for {what}", ill.message)).open()
+                    Fault::new(ill.reason, format!("{}; the restart is waiting for {what}", ill.message)).open()
                 }
                 _ => ill,
             };
@@ -105,11 +105,11 @@ impl EngineStep {
                 RestartFile::new(&self.settings).write(&restart)?;
                 self.want(Want::Excuse { pid });
                 self.make_way(pid, seen.runs_server(&self.settings)).await;
-                Ok(format!("the engine (pid {pid}) makes way for the next"))
+                Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
             Some(Illness::Silent) => {
                 self.make_way(pid, false).await;
-                Ok(format!("the engine (pid {pid}) was silent for too long and makes way for the next"))
+                Ok(format!("restarting the engine (pid {pid}) because it stopped responding"))
             }
             Some(illness) => self.renew_for_store(seen, pid, illness, next).await,
         }
@@ -143,7 +143,7 @@ impl EngineStep {
         if let Next::Take(stale) = next {
             let take = move |secrets: &Secrets| secrets.take_turn(&node, None, &stale);
             if !self.turn(seen, take).await? {
-                return Ok("it is another node's turn".to_owned());
+                return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }
             has_turn = true;
         }
@@ -155,10 +155,10 @@ impl EngineStep {
             let node = self.settings.node.clone();
             self.turn(seen, move |secrets| secrets.end_turn(&node)).await?;
         }
-        Ok(format!("the engine (pid {pid}) was of no use, and was started anew"))
+        Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }
 
-    /// Stops the process, killing it if necessary. With `leave`, it first enters lame duck mode so that clients can
+    /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients can
     /// move.
     async fn make_way(&self, pid: u32, leave: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
@@ -167,7 +167,7 @@ impl EngineStep {
         }
     }
 
-    /// Waits until a process other than `pid` serves JetStream and, if `led` is set, has a meta leader. The wait is
+    /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The wait is
     /// limited, because a large store takes a long time to load.
     async fn until_back(&self, pid: u32, led: bool) {
         let Ok(monitor) = Monitor::new(ANSWER) else { return };
@@ -191,7 +191,7 @@ fn write_some(dir: &Path) -> Result<(), Fault> {
     });
     written.map_err(|err| {
         let message =
-            format!("the engine's store failed, and {} cannot be written yet: {err}", dir.display());
+            format!("cannot restart the engine after a store failure: {} is still not writable: {err}", dir.display());
         Fault::new(Reason::EngineStore, message)
     })
 }

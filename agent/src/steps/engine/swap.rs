@@ -69,7 +69,7 @@ pub(super) fn next(inputs: &Inputs<'_>, told: Option<(u32, Instant)>) -> Next {
                 Next::End(pid, said.half.clone().unwrap_or_default())
             }
             Some(said) if !said.operational && lives.lasts(now) >= PATIENCE => {
-                Next::End(pid, format!("it is not fully operational after {} s", PATIENCE.as_secs()))
+                Next::End(pid, format!("NimsForest is not fully operational after {} s", PATIENCE.as_secs()))
             }
             _ => Next::Leave,
         };
@@ -77,10 +77,10 @@ pub(super) fn next(inputs: &Inputs<'_>, told: Option<(u32, Instant)>) -> Next {
     let mending = |message: String| Next::Wait(Fault::new(Reason::NimsforestMending, message));
     match lives.due() {
         Some(due) if due > now => {
-            mending(format!("NimsForest is tried again in {} s", (due - now).as_secs() + 1))
+            mending(format!("retrying NimsForest in {} s", (due - now).as_secs() + 1))
         }
         _ if !inputs.serves => {
-            mending("the nats-server in NimsForest's place has not begun to serve yet".to_owned())
+            mending("waiting for the standby nats-server to be ready before starting NimsForest".to_owned())
         }
         _ => Next::Swap(pid),
     }
@@ -122,10 +122,10 @@ impl EngineStep {
         unbound(&api).await.map_err(mending)?;
         self.let_witness_lead(seen).await;
         let deleted = match &swept[..] {
-            [] => "nothing was in its way".to_owned(),
-            swept => format!("deleted were the consumers of its last starts: {}", swept.join(", ")),
+            [] => "no stale consumers to delete".to_owned(),
+            swept => format!("deleted stale consumers from previous runs: {}", swept.join(", ")),
         };
-        let reason = format!("NimsForest takes the place of the nats-server (pid {pid}); {deleted}");
+        let reason = format!("replacing the standby nats-server (pid {pid}) with NimsForest; {deleted}");
         let command = application.command.clone();
         self.want(Want::Once { instead_of: Some(pid), command, reason: reason.clone() });
         Ok(reason)
@@ -145,7 +145,7 @@ impl EngineStep {
             Ok::<_, Unanswered>(())
         };
         if let Ok(Err(err)) = timeout(2 * ANSWER, handed).await {
-            tracing::debug!(%err, "this node leads the meta group still");
+            tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
         }
     }
 }
@@ -161,8 +161,8 @@ async fn unbound(api: &Api) -> Result<(), Unanswered> {
             }
             Err(err) if begun.elapsed() >= UNBOUND => return Err(err),
             Ok(_) if begun.elapsed() >= UNBOUND => {
-                let what = format!("consumer {} of {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(Unanswered { what, why: "somebody is bound to it still".to_owned() });
+                let what = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
+                return Err(Unanswered { what, why: "a client is still bound to it".to_owned() });
             }
             _ => sleep(PAUSE).await,
         }
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(next(&inputs(&lives, now), None), Next::Swap(7));
         assert_eq!(next(&Inputs { pid: None, ..inputs(&lives, now) }, None), Next::Leave);
         assert!(matches!(next(&Inputs { serves: false, ..inputs(&lives, now) }, None), Next::Wait(_)));
-        assert_eq!(next(&inputs(&lives, now), Some((7, now))), Next::Leave, "it is making way");
+        assert_eq!(next(&inputs(&lives, now), Some((7, now))), Next::Leave, "the replacement was already requested");
         assert_eq!(next(&inputs(&lives, now + TOLD), Some((7, now))), Next::Swap(7));
         assert_eq!(next(&inputs(&lives, now), Some((6, now))), Next::Swap(7));
     }
@@ -202,7 +202,7 @@ mod tests {
         for _ in 0..HALF_TRIES {
             lives.lives(7, half(), now);
             assert!(matches!(next(&inputs(&lives, now), None), Next::End(7, _)));
-            lives.ended(Some(&exit), Fault::new(Reason::EngineExited, "it ended"), now);
+            lives.ended(Some(&exit), Fault::new(Reason::EngineExited, "exited"), now);
         }
         assert!(matches!(next(&inputs(&lives, now), None), Next::Wait(_)));
         lives.lives(7, half(), now);

@@ -87,18 +87,19 @@ pub(super) fn wanted(
     certificates: &Certificates,
 ) -> Result<Wanted, Fault> {
     if let Some(since) = &seen.removed {
-        return Ok(Wanted::Stop(format!("the node was taken out on purpose at {since}")));
+        return Ok(Wanted::Stop(format!("the node was removed from the forest at {since}")));
     }
     if let Some(since) = retired(settings, seen) {
-        return Ok(Wanted::Retire(format!("the node leaves for good, since {since}")));
+        return Ok(Wanted::Retire(format!("the node is leaving the forest (since {since})")));
     }
     if seen.registry.is_none() {
         let message =
-            "the registry was never read, and no copy of it is kept; a start now could make a lone node";
+            "the registry has not been read yet and is not cached; starting the engine now could create \
+             an isolated node";
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
     }
     let Some(address) = seen.address else {
-        return Err(Fault::new(Reason::AddressNone, "the node's address is not known"));
+        return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
     let situation = Situation::of(settings, seen)?;
     let given = |planned: Planned| -> Result<Planned, Fault> {
@@ -116,7 +117,7 @@ pub(super) fn wanted(
         Err(fault) => return Ok(Wanted::Hold(fault)),
     };
     let unknown = || {
-        let message = "how much the running engine may store is not known yet: it has not answered";
+        let message = "waiting for the running engine to report its JetStream storage limits";
         Wanted::Hold(Fault::new(Reason::EngineStarting, message))
     };
     if situation.is_alone_for_good(settings) {
@@ -128,8 +129,8 @@ pub(super) fn wanted(
     }
     match (&situation.plan.engine, &situation.record) {
         (EnginePlan::Wait(Wait::Standalone), _) if settings.engine.kind == EngineKind::Nimsforest => {
-            let advice = "NimsForest began alone here, and goes on only alone: let the other nodes leave the forest \
-                          (morpheus shrink), and it starts by itself";
+            let advice = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
+                 standalone and cannot join a cluster. NimsForest then starts automatically";
             Ok(Wanted::Hold(Wait::Standalone.fault().advise(advice)))
         }
         (EnginePlan::Wait(wait), _) => Ok(Wanted::Hold(wait.fault())),
@@ -138,7 +139,7 @@ pub(super) fn wanted(
         }
         (EnginePlan::Pair, _) => Ok(Wanted::Pair),
         (EnginePlan::Yield(node), _) => Ok(Wanted::Stop(format!(
-            "it is {node}'s turn to join the group, and this one has not joined yet"
+            "{node} holds the slot to join the meta group, and this node has not joined yet"
         ))),
         (EnginePlan::Run, None) => Ok(Wanted::Hold(Wait::Secrets.fault())),
         (EnginePlan::Run, Some(record)) => {

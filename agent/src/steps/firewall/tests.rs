@@ -60,7 +60,7 @@ impl State {
     }
 
     fn ufw(&mut self, args: &[&str]) {
-        let lines = &mut self.ufw.as_mut().expect("ufw is there").1;
+        let lines = &mut self.ufw.as_mut().expect("ufw is installed").1;
         match args {
             ["allow", "proto", "tcp", "from", from, "to", "any", "port", ports, "comment", tag] => {
                 let hex = const_hex::encode(tag);
@@ -134,7 +134,7 @@ impl Scene {
         let Look::Differs(fault) = self.look().await.unwrap() else { return None };
         self.step.act(self.seen.clone()).await.unwrap();
         let again = self.look().await.unwrap();
-        assert!(matches!(again, Look::Stands(_)), "nothing is left to do: {again:?}");
+        assert!(matches!(again, Look::Stands(_)), "step still drifted after apply: {again:?}");
         Some(fault)
     }
 
@@ -149,19 +149,19 @@ impl Scene {
 async fn the_rules_follow_the_registry() {
     let mut scene = Scene::new("");
     let fault = scene.converge().await.unwrap();
-    assert!(fault.message.contains("is not there; it would get 7 rules"), "{fault}");
+    assert!(fault.message.contains("is missing; would create it with 7 rules"), "{fault}");
     assert_eq!(scene.seen.firewall_rules, Some(7));
     assert_eq!(scene.converge().await, None);
 
     scene.joined(&[("grove-node-1", "fd00::1"), ("grove-node-2", "fd00::2"), ("grove-node-3", "10.0.0.3")]);
     let fault = scene.converge().await.unwrap();
-    assert_eq!(fault.message, "would let in 10.0.0.3, fd00::2");
+    assert_eq!(fault.message, "would allow 10.0.0.3, fd00::2");
     assert_eq!(fault.public.as_deref(), Some(Reason::FirewallDiffers.meaning().trim().trim_end_matches('.')));
     scene.joined(&[("grove-node-1", "fd00::1"), ("grove-node-3", "10.0.0.3")]);
-    assert_eq!(scene.converge().await.unwrap().message, "would shut out fd00::2");
+    assert_eq!(scene.converge().await.unwrap().message, "would block fd00::2");
 
     scene.fake.change(|state| drop(state.table.as_mut().unwrap().1.pop()));
-    assert!(scene.converge().await.unwrap().message.contains("are not ours"));
+    assert!(scene.converge().await.unwrap().message.contains("has drifted"));
 }
 
 #[tokio::test]
@@ -194,11 +194,11 @@ async fn ufw_gets_rules_only_while_it_is_active() {
     scene.converge().await.unwrap();
     scene.fake.change(|state| state.ufw.as_mut().unwrap().0 = true);
     let fault = scene.converge().await.unwrap();
-    assert_eq!(fault.message, "ufw would get 2 rules more and 0 less");
+    assert_eq!(fault.message, "would add 2 and delete 0 ufw rules");
     assert_eq!(scene.seen.firewall_rules, Some(9));
     scene.joined(&[]);
     let fault = scene.converge().await.unwrap();
-    assert_eq!(fault.message, "would shut out fd00::2; ufw would get 0 rules more and 1 less");
+    assert_eq!(fault.message, "would block fd00::2; would add 0 and delete 1 ufw rules");
     assert!(take_out(&settings(""), scene.fake.clone()).await.unwrap());
     assert!(!scene.is_there());
     assert!(!take_out(&settings(""), scene.fake.clone()).await.unwrap());
@@ -242,7 +242,7 @@ async fn blocking_foreign_chain_is_reported_after_own_rules_are_applied() {
     scene.step.act(scene.seen.clone()).await.unwrap();
     let fault = scene.look().await.unwrap_err();
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);
-    assert!(fault.message.starts_with("chain in of table inet guard"), "{fault}");
+    assert!(fault.message.starts_with("third-party chain in in table inet guard"), "{fault}");
     assert!(fault.message.ends_with("6222, 6223, 8222, 8223"), "{fault}");
     assert_eq!(scene.seen.firewall_rules, Some(7));
 }

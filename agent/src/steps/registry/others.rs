@@ -83,7 +83,7 @@ impl Registrar {
         }
     }
 
-    /// Returns whether `found` is this machine's agent and not a clone. A command finds out by asking the local agent
+    /// Returns whether `identity` is this machine's agent and not a clone. A command finds out by asking the local agent
     /// for its identity.
     async fn is_here(&self, found: &Identity) -> bool {
         if found.instance != *self.instance {

@@ -14,7 +14,7 @@ const BELIEVED: Duration = Duration::from_secs(600);
 pub(super) struct Overruled(BTreeMap<String, Instant>);
 
 impl Overruled {
-    /// Records that the unresponsive `addresses` in this node's entry were replaced with `own`.
+    /// Records that the unresponsive `addresses` in this node's entry were replaced with `own_address`.
     pub(super) fn note(&mut self, addresses: Vec<String>, own: &str, now: Instant) {
         self.0.retain(|_, at| now.saturating_duration_since(*at) < BELIEVED);
         self.0.extend(addresses.into_iter().map(|address| (address, now)));

@@ -70,19 +70,19 @@ pub(super) enum Order {
 
 pub(super) fn decide(plan: &WitnessPlan, found: &Found) -> Verdict<Deed> {
     let due = |message: String, deed| Verdict::Due(Fault::new(Reason::WitnessDown, message), deed);
-    let gone = |duty: &Duty, deed| due(format!("the witness {} is needed no more", duty.name), deed);
+    let gone = |duty: &Duty, deed| due(format!("witness {} is no longer needed", duty.name), deed);
     match plan {
-        WitnessPlan::Leave => Verdict::Stands("whose the witness is was not read in this life".to_owned()),
+        WitnessPlan::Leave => Verdict::Stands("witness assignment not checked yet".to_owned()),
         WitnessPlan::Wait(wait) => Verdict::Waits(wait.fault()),
-        WitnessPlan::Absent => absent(found, "no witness is needed here"),
+        WitnessPlan::Absent => absent(found, "no witness is needed on this node"),
         WitnessPlan::Run(duty) => run(duty, found),
         WitnessPlan::RemoveGhost(name) => {
-            let message = format!("the witness {name} of before is still counted");
+            let message = format!("previous witness {name} is still a member of the meta group");
             due(message, Deed::Order(Order::Remove, name.clone()))
         }
-        WitnessPlan::Take => due("the forest is small again and has no witness".to_owned(), Deed::Take),
+        WitnessPlan::Take => due("the forest has fewer than three nodes again and needs a witness".to_owned(), Deed::Take),
         WitnessPlan::FallBack(partner) => {
-            due("no partner has come to found the group with".to_owned(), Deed::FallBack(partner.clone()))
+            due("no peer is available to bootstrap the meta group with".to_owned(), Deed::FallBack(partner.clone()))
         }
         WitnessPlan::Retire(duty) => gone(duty, Deed::Retire(duty.name.clone())),
         WitnessPlan::StepDown(duty) => gone(duty, Deed::Order(Order::StepDown, duty.name.clone())),
@@ -95,19 +95,19 @@ pub(super) fn decide(plan: &WitnessPlan, found: &Found) -> Verdict<Deed> {
         // name. The store is then deleted like that of any unneeded witness.
         WitnessPlan::Discharge(duty) if found.child.stopped => gone(duty, Deed::Discharge(duty.name.clone())),
         WitnessPlan::Stop(duty) | WitnessPlan::Discharge(duty) => {
-            gone(duty, Deed::Stop(format!("{} is out of the group", duty.name)))
+            gone(duty, Deed::Stop(format!("{} was removed from the meta group", duty.name)))
         }
     }
 }
 
-/// Returns the next action when no witness should run on this node, for the reason `why`.
+/// Returns the next action when no witness should run on this node, for the reason `cause`.
 pub(super) fn absent(found: &Found, why: &str) -> Verdict<Deed> {
     let deed = match (found.is_unwanted && found.child.stopped, found.is_stored) {
         (true, false) => return Verdict::Stands(why.to_owned()),
         (true, true) => Deed::DeleteStores,
         (false, _) => Deed::Stop(why.to_owned()),
     };
-    let message = "a witness that is not needed here is not cleared away yet";
+    let message = "an unneeded witness on this node has not been cleaned up yet";
     Verdict::Due(Fault::new(Reason::WitnessDown, message), deed)
 }
 
@@ -118,21 +118,21 @@ fn run(duty: &Duty, found: &Found) -> Verdict<Deed> {
         return Verdict::Due(fault.clone(), Deed::Run(duty.clone()));
     }
     if run.is_anothers {
-        let message = format!("a witness of another name makes way for {name}");
-        return due(message, Deed::Stop(format!("it makes way for {name}")));
+        let message = format!("a witness with a different name is running and must be replaced by {name}");
+        return due(message, Deed::Stop(format!("replaced by witness {name}")));
     }
     if !run.is_prepared {
-        return due(format!("the witness {name} is not as it should be yet"), Deed::Run(duty.clone()));
+        return due(format!("witness {name} is not running with the current configuration yet"), Deed::Run(duty.clone()));
     }
     if let Some(pid) = run.outdated {
-        return due(format!("the witness {name} is to be restarted"), Deed::Replace(pid));
+        return due(format!("witness {name} needs a restart"), Deed::Replace(pid));
     }
     if !found.strays.is_empty() {
         let streams = found.strays.join(", ");
-        let message = format!("on the witness {name}, which is no place for data: {streams}");
+        let message = format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
         return Verdict::Due(Fault::new(Reason::StreamOnWitness, message), Deed::ClearStrays(name.clone()));
     }
-    Verdict::Stands(format!("the witness {name} is wanted"))
+    Verdict::Stands(format!("set to run witness {name}"))
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
         let mut found = Found { is_stored: true, ..Found::default() };
         assert!(matches!(deed(&WitnessPlan::Absent, &found), Some(Deed::Stop(_))));
         found.is_unwanted = true;
-        assert!(matches!(deed(&WitnessPlan::Absent, &found), Some(Deed::Stop(_))), "it has not ended yet");
+        assert!(matches!(deed(&WitnessPlan::Absent, &found), Some(Deed::Stop(_))), "the witness has not exited yet");
         found.child = ENDED;
         assert_eq!(deed(&WitnessPlan::Absent, &found), Some(Deed::DeleteStores));
         found.is_stored = false;
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
-        let fault = Fault::new(Reason::DownloadFailed, "not there");
+        let fault = Fault::new(Reason::DownloadFailed, "not found");
         let run = Run { program: Some(fault), is_anothers: true, is_prepared: false, outdated: Some(7) };
         let mut found = Found { strays: vec!["ORDERS".to_owned()], run, ..Found::default() };
         let next = |found: &Found| deed(&WitnessPlan::Run(duty()), found);

@@ -37,7 +37,7 @@ impl WitnessStep {
     ) -> Result<String, Fault> {
         let failed = |err: Unanswered| Fault::new(Reason::WitnessDown, err.to_string());
         let Some(record) = situation.record.clone() else {
-            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets went away"));
+            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets are no longer available"));
         };
         let asked = (situation.nodes.clone(), record);
         let give = |api: Api| order.give(api, name.to_owned(), asked.clone(), self.remover.clone()).boxed();
@@ -50,11 +50,11 @@ impl WitnessStep {
             let destination = self.destination(situation, seen)?;
             self.program.fetch(seen).await?;
             self.companion.carry(destination, give).await?;
-            ", by a companion"
+            ", through a temporary admin server"
         };
         Ok(match order {
-            Order::StepDown => format!("the witness {name} gives up leading the meta group{by}"),
-            Order::Remove => format!("the witness {name} is taken out of the meta group{by}"),
+            Order::StepDown => format!("asked witness {name} to step down as meta leader{by}"),
+            Order::Remove => format!("peer-removed witness {name} from the meta group{by}"),
         })
     }
 
@@ -67,7 +67,7 @@ impl WitnessStep {
             {
                 Ok(Destination { cluster, routes: &situation.routes, address, record })
             }
-            _ => Err(Fault::new(Reason::SecretsMissing, "no server here takes orders")),
+            _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
         }
     }
 }
@@ -82,7 +82,7 @@ impl Order {
         (nodes, record): (BTreeSet<String>, Record),
         remover: Remover,
     ) -> Result<(), Unanswered> {
-        let refused = |why: &str| Unanswered { what: format!("taking {name} out"), why: why.to_owned() };
+        let refused = |why: &str| Unanswered { what: format!("peer-remove of {name}"), why: why.to_owned() };
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match sys::group(&api, GIVES_UP).await? {
@@ -92,14 +92,14 @@ impl Order {
                 _ => Ok(()),
             },
             Self::Remove => match sys::group(&api, ORDER).await?.map(|group| group.named(&nodes)) {
-                None => Err(refused("no meta leader answers")),
-                Some(group) if group.leader == name => Err(refused("it leads the group by now")),
+                None => Err(refused("no response from a meta leader")),
+                Some(group) if group.leader == name => Err(refused("refused because it is now the meta leader")),
                 Some(group) if !spares(&staying(&nodes, &record), &record, &group, &name) => {
-                    Err(refused("not all nodes are current"))
+                    Err(refused("refused because not all nodes are current"))
                 }
                 // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
                 Some(group) if group.has_current(&name) && !is_kept(&record, &name) => {
-                    Err(refused("it lives"))
+                    Err(refused("refused because the server is alive and current"))
                 }
                 Some(group) => remover.remove(&api, &name, &group.leader, ORDER).await,
             },

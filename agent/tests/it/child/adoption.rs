@@ -18,7 +18,7 @@ const COUNTS: &str = "n=0; while :; do n=$((n+1)); echo line $n; sleep 0.02; don
 /// Reads the environment of a process, retrying while it is empty during an exec.
 async fn environ(pid: u32) -> String {
     let text = std::cell::RefCell::default();
-    eventually("its environment", || {
+    eventually("the process environment to be readable", || {
         text.replace(std::fs::read_to_string(format!("/proc/{pid}/environ")).unwrap());
         !text.borrow().is_empty()
     })
@@ -41,15 +41,15 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
     assert!(status.adopted && status.restarts == 0, "{status:?}");
     let before = status.log_tail.len();
     let goes_on = |status: &ChildStatus| status.log_tail.len() >= (before + 5).min(20);
-    let status = wait_for(&handle, "its log", goes_on).await;
+    let status = wait_for(&handle, "new log lines", goes_on).await;
     assert!(!status.pending_change, "{status:?}");
     let numbers: Vec<u32> = status.log_tail.iter().map(|line| line[5..].parse().unwrap()).collect();
     assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
     assert_eq!(place.leaders(), [pid]);
 
     signal(pid, Signal::KILL);
-    let status = wait_for(&handle, "its restart", |status| status.restarts == 1).await;
-    assert_eq!(status.last_exit.unwrap().code, None, "nobody could tell");
+    let status = wait_for(&handle, "the restart", |status| status.restarts == 1).await;
+    assert_eq!(status.last_exit.unwrap().code, None, "an adopted child's exit status is unknown");
     assert!(!status.adopted);
     handle.shutdown().await.unwrap();
     place.nothing_left().await;
@@ -108,11 +108,11 @@ async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
     let place = Place::new("setsid sleep 1000 & exec sleep 1000");
     let mut agent = Agent::start(&place, false);
     let pid: i32 = agent.says().parse().unwrap();
-    eventually("it has a child of its own", || place.sleepers().len() == 2).await;
+    eventually("the grandchild to start", || place.sleepers().len() == 2).await;
     let left: Vec<i32> = place.leaders().into_iter().filter(|leader| *leader != pid).collect();
     drop(agent);
     signal(pid, Signal::KILL);
-    eventually("it is gone", || !alive(pid)).await;
+    eventually("the child to exit", || !alive(pid)).await;
 
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
@@ -129,11 +129,11 @@ async fn deleted_log_directory_is_recreated() {
     let handle = place.supervise();
     handle.want(Want::Run(place.command()));
     let pid = running(&handle).await;
-    wait_for(&handle, "its first line", |status| status.log_tail == ["up"]).await;
+    wait_for(&handle, "the first log line", |status| status.log_tail == ["up"]).await;
     std::fs::remove_dir_all(place.dir.path().join("log")).unwrap();
     signal(pid, Signal::KILL);
-    wait_for(&handle, "its restart", |status| status.restarts == 1 && status.pid().is_some()).await;
-    wait_for(&handle, "its second line", |status| status.log_tail == ["up", "up"]).await;
+    wait_for(&handle, "the restart", |status| status.restarts == 1 && status.pid().is_some()).await;
+    wait_for(&handle, "the second log line", |status| status.log_tail == ["up", "up"]).await;
     handle.shutdown().await.unwrap();
 }
 
@@ -144,11 +144,11 @@ async fn changed_command_takes_effect_at_the_next_start() {
     handle.want(Want::Run(place.command()));
     let pid = running(&handle).await;
     handle.want(Want::Run(place.command().args(["--new"])));
-    let status = wait_for(&handle, "the change", |status| status.pending_change).await;
+    let status = wait_for(&handle, "the pending change", |status| status.pending_change).await;
     assert_eq!(status.pid(), Some(pid.unsigned_abs()));
     signal(pid, Signal::KILL);
     let taken = |status: &ChildStatus| status.restarts == 1 && !status.pending_change;
-    let status = wait_for(&handle, "the change is taken", taken).await;
+    let status = wait_for(&handle, "the new command to run", taken).await;
     let environ = environ(status.pid().unwrap()).await;
     assert!(environ.contains("FOREST_AGENT_CHILD=") && !environ.contains("CARGO"), "{environ}");
     handle.shutdown().await.unwrap();
@@ -203,7 +203,7 @@ async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
         // The delays cover the time from before the first record is written until after the last.
         let begun = || place.records().exists() || !place.pids().is_empty();
         if delay % 2 == 0 {
-            eventually("it has begun", begun).await;
+            eventually("the spawn to begin", begun).await;
         }
         tokio::time::sleep(Duration::from_micros(delay * 500)).await;
         drop(agent);
@@ -211,7 +211,7 @@ async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
         let handle = place.supervise();
         handle.want(Want::Run(place.command()));
         let pid = running(&handle).await;
-        assert_eq!(place.leaders(), [pid], "after {delay}");
+        assert_eq!(place.leaders(), [pid], "delay step {delay}");
         handle.shutdown().await.unwrap();
         place.nothing_left().await;
     }
@@ -224,7 +224,7 @@ async fn agent_still_reaps_its_child_after_re_executing_itself() {
     let pid: i32 = agent.says().parse().unwrap();
     assert_eq!(agent.says().parse(), Ok(pid), "adopted after the exec");
     let log = place.dir.path().join("log/engine.log");
-    eventually("its trap", || std::fs::read(&log).is_ok_and(|log| !log.is_empty())).await;
+    eventually("the signal trap to be installed", || std::fs::read(&log).is_ok_and(|log| !log.is_empty())).await;
     signal(pid, Signal::USR1);
     assert_eq!(agent.says(), "Some(5)");
     drop(agent);

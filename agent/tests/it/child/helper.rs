@@ -10,7 +10,7 @@ use forest_agent::testing::child::Want;
 use super::kit::{Place, running, supervise, wait_for};
 
 const DIR: &str = "FOREST_TEST_AGENT_DIR";
-const HANDS_OVER: &str = "FOREST_TEST_AGENT_HANDS_OVER";
+const HANDS_OVER: &str = "FOREST_TEST_AGENT_REEXEC";
 
 /// A running agent process. Dropping it sends SIGKILL to simulate a crash.
 pub(super) struct Agent {
@@ -19,7 +19,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// Starts an agent that supervises the script of `place`. With `hands_over`, the agent re-executes itself once the
+    /// Starts an agent that supervises the script of `fixture`. With `reexec`, the agent re-executes itself once the
     /// child is running.
     pub(super) fn start(place: &Place, hands_over: bool) -> Self {
         let mut process = again(place.dir.path(), hands_over).stdout(Stdio::piped()).spawn().unwrap();
@@ -31,7 +31,7 @@ impl Agent {
     pub(super) fn says(&mut self) -> String {
         let lines = self.lines.by_ref().map(Result::unwrap);
         let mut said = lines.filter_map(|line| line.split_once('@').map(|(_, said)| said.to_owned()));
-        said.next().expect("the agent ended without a word")
+        said.next().expect("the agent should print a message before it exits")
     }
 }
 
@@ -65,9 +65,9 @@ async fn agent() {
     println!("@{pid}");
     if std::env::var_os(HANDS_OVER).is_some_and(|value| value == "yes") {
         handle.detach().await;
-        panic!("no exec: {}", again(dir, false).exec());
+        panic!("exec failed: {}", again(dir, false).exec());
     }
-    let status = wait_for(&handle, "its end", |status| status.last_exit.is_some()).await;
+    let status = wait_for(&handle, "the child to exit", |status| status.last_exit.is_some()).await;
     println!("@{:?}", status.last_exit.unwrap().code);
     handle.detach().await;
 }

@@ -76,7 +76,7 @@ impl Place {
 
     /// Waits until every process started in this directory has exited.
     pub(super) async fn nothing_left(&self) {
-        eventually("nothing is left", || self.pids().is_empty()).await;
+        eventually("all processes to exit", || self.pids().is_empty()).await;
     }
 }
 
@@ -139,7 +139,7 @@ fn limits() -> Limits {
     limits
 }
 
-/// Waits until the status satisfies `wanted`.
+/// Waits until the status satisfies `predicate`.
 pub(super) async fn wait_for(
     handle: &SupervisorHandle,
     what: &str,
@@ -149,14 +149,14 @@ pub(super) async fn wait_for(
     let found = tokio::time::timeout(BOUND, status.wait_for(|status| wanted(status))).await;
     match found {
         Ok(found) => found.unwrap().clone(),
-        Err(_) => panic!("waited for {what}, found {:#?}", handle.status().borrow()),
+        Err(_) => panic!("timed out waiting for {what}; last status: {:#?}", handle.status().borrow()),
     }
 }
 
 /// Waits until the child is running, and returns its pid.
 pub(super) async fn running(handle: &SupervisorHandle) -> i32 {
     let runs = |status: &ChildStatus| matches!(status.phase, ChildPhase::Running { .. });
-    let status = wait_for(handle, "it runs", runs).await;
+    let status = wait_for(handle, "the child to run", runs).await;
     status.pid().unwrap().cast_signed()
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn running(handle: &SupervisorHandle) -> i32 {
 pub(super) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let started = std::time::Instant::now();
     while !condition() {
-        assert!(started.elapsed() < BOUND, "waited for: {what}");
+        assert!(started.elapsed() < BOUND, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

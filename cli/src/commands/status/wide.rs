@@ -15,20 +15,21 @@ pub(super) fn text(looks: &[Look]) -> String {
     let reports = || looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
     let leader = reports().find_map(|report| report.leader.as_deref());
     let heads =
-        ["node", "is", "agent", "server", "cpu %", "MB", "clients", "streams", "stored", "certificate until"];
+        ["node", "roles", "agent", "server", "cpu %", "MB", "clients", "streams", "stored", "certificate expiry"];
     let nodes = table(&heads, looks.iter().map(|look| node(look, leader)));
     let streams = streams(reports());
     let held = || reports().filter_map(|report| report.jetstream.as_ref());
     let all_told = held().all(JetStreamReport::tells_all);
     if streams.is_empty() {
-        let hidden = "which streams there are the nodes tell their own machines alone: forest-agent status --json, there";
+        let hidden = "nodes report stream details only to their own machines; run `forest-agent status --json` on a \
+             node";
         return if all_told { nodes } else { format!("{nodes}\n\n{hidden}") };
     }
     let silent: Vec<_> =
         looks.iter().filter(|look| look.health.is_err()).map(|look| &look.target.node).collect();
-    let heads = ["stream", "leader", "other copies", "messages", "size"];
+    let heads = ["stream", "leader", "other replicas", "messages", "size"];
     let streams = table(&heads, streams.iter().map(|told| stream(told, &silent)));
-    let more = if all_told { "" } else { "\nthere are more: these are the largest" };
+    let more = if all_told { "" } else { "\nonly the largest streams are shown" };
     format!("{nodes}\n\n{streams}{more}")
 }
 
@@ -58,7 +59,7 @@ fn node(look: &Look, leader: Option<&str>) -> Vec<String> {
 fn stream(stream: &StreamReport, silent: &[&NodeId]) -> Vec<String> {
     let is_silent = |node: &str| silent.iter().any(|silent| silent.as_str() == node);
     let copies = stream.copies.iter().map(|copy| match (copy.current, copy.lag) {
-        _ if is_silent(&copy.node_id) => format!("{} (silent)", copy.node_id),
+        _ if is_silent(&copy.node_id) => format!("{} (unreachable)", copy.node_id),
         (true, _) => copy.node_id.clone(),
         (false, 0) => format!("{} (behind)", copy.node_id),
         (false, lag) => format!("{} ({lag} behind)", copy.node_id),
@@ -67,9 +68,9 @@ fn stream(stream: &StreamReport, silent: &[&NodeId]) -> Vec<String> {
     vec![
         short(&stream.name),
         match &stream.leader {
-            Some(leader) if is_silent(leader) => format!("{leader} (silent)"),
+            Some(leader) if is_silent(leader) => format!("{leader} (unreachable)"),
             Some(leader) => leader.clone(),
-            None => "none: it takes nothing in".to_owned(),
+            None => "none (rejects writes)".to_owned(),
         },
         or_dash((!copies.is_empty()).then(|| copies.join(", "))),
         stream.messages.to_string(),
@@ -106,8 +107,8 @@ mod tests {
             told,
             [
                 "ORDERS",
-                "none: it takes nothing in",
-                "a, b (12 behind), c (behind), d (silent)",
+                "none (rejects writes)",
+                "a, b (12 behind), c (behind), d (unreachable)",
                 "7",
                 "3.4 MB"
             ]

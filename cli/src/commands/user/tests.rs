@@ -184,7 +184,7 @@ fn show_prints_the_key_and_the_permissions() {
     let expected = format!(
         "user:     shop\n\
          nkey:     {key}\n\
-         rights:   publish (none); subscribe time; respond _INBOX.>\n\
+         access:   publish (none); subscribe time; respond _INBOX.>\n\
          inbox:    _INBOX_shop\n\
          from:     any address"
     );
@@ -197,7 +197,7 @@ fn show_lists_the_known_users_when_the_name_is_unknown() {
     let failure = show(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
     assert_eq!(failure.exit(), Exit::Unknown);
     assert!(
-        failure.message.starts_with("no user `shoq`") && failure.message.ends_with("known: shop"),
+        failure.message.starts_with("user `shoq` not found") && failure.message.ends_with("known users: shop"),
         "{failure}"
     );
 }

@@ -163,7 +163,7 @@ impl Board {
         self.nodes().iter().position(is_chosen).unwrap_or_default()
     }
 
-    /// Returns the latest `most` events of all nodes, newest first.
+    /// Returns the latest `limit` events of all nodes, newest first.
     pub(super) fn events(&self, most: usize) -> Vec<(&str, Event)> {
         let last = self.heard.last(most).map(|(node, event)| (node, event.clone())).collect();
         let mut last = merged(last, None);
@@ -288,7 +288,7 @@ pub(super) mod tests {
     fn look(n: u64, cpu: Option<f64>, in_msgs: u64) -> Look {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
-        let silent = "http://127.0.0.1:8223/health does not answer".to_owned();
+        let silent = "request to http://127.0.0.1:8223/health failed".to_owned();
         let varz = cpu.map(|cpu| Varz { cpu, in_msgs, connections: n, ..Varz::default() });
         Look { target: Target::at(node, ip), health: Err(silent.clone()), varz: varz.ok_or(silent) }
     }
@@ -329,7 +329,7 @@ pub(super) mod tests {
         board.write(&second, "a line".to_owned());
         board.write(&first, "too late".to_owned());
         assert_eq!(board.log, ["a line"]);
-        assert_eq!(board.press(KeyCode::Down), Some(Order::Follow(first)), "the log goes with the node");
+        assert_eq!(board.press(KeyCode::Down), Some(Order::Follow(first)), "the log follows the selection");
         assert!(board.log.is_empty());
         assert_eq!(board.press(KeyCode::Esc), Some(Order::Unfollow));
         assert_eq!((board.page, board.press(KeyCode::Esc)), (Page::Forest, None));
@@ -343,6 +343,6 @@ pub(super) mod tests {
         let rest = board.nodes()[0].look.target.clone();
         board.keep(&Nodes { targets: vec![rest], absent: Vec::new() });
         assert_eq!((board.nodes().len(), board.chosen()), (1, 0));
-        assert!(!board.has_others(), "nobody tells of others");
+        assert!(!board.has_others(), "no node reports other peers");
     }
 }

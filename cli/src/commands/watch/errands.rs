@@ -65,7 +65,7 @@ pub(super) async fn run(
                 Errand::Follow(node) => {
                     let lines = ground.write(node.clone(), tell.clone());
                     writing = Box::pin(async move {
-                        let end = lines.await.map_or_else(|failure| failure.message, |()| "the log has ended".to_owned());
+                        let end = lines.await.map_or_else(|failure| failure.message, |()| "end of log".to_owned());
                         Found::Line(node, end)
                     });
                 }

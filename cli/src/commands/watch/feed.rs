@@ -114,7 +114,7 @@ impl Heard {
         new
     }
 
-    /// Returns the latest `most` events of each node.
+    /// Returns the latest `limit` events of each node.
     pub(super) fn last(&self, most: usize) -> impl Iterator<Item = (&str, &Event)> {
         let last = move |events: &'_ [Event]| events.len().saturating_sub(most);
         self.0

@@ -33,9 +33,9 @@ pub(super) fn draw(board: &Board, frame: &mut Frame<'_>) {
     let [head, body, foot] = Layout::vertical(rows).areas(frame.area());
     frame.render_widget(headline(board), head);
     let keys = match board.page {
-        Page::Forest => "up, down: node   enter: look into it   l: its log   s: sort   q: end",
-        Page::Node => "up, down: node   l: its log   esc: back   q: end",
-        Page::Log => "up, down: node   esc: back   q: end",
+        Page::Forest => "up/down: select node   enter: details   l: log   s: sort   q: quit",
+        Page::Node => "up/down: select node   l: log   esc: back   q: quit",
+        Page::Log => "up/down: select node   esc: back   q: quit",
     };
     frame.render_widget(Line::from(keys).dim(), foot);
     match board.page {
@@ -81,7 +81,7 @@ fn headline(board: &Board) -> Line<'static> {
     let verdicts = nodes.iter().map(|node| node.report().map_or(Status::Fail, |report| report.status));
     let well = verdicts.filter(|status| *status == Status::Pass).count();
     let leader = nodes.iter().filter_map(|node| node.report()?.leader.clone()).next();
-    let leader = leader.map(|leader| format!("   {} leads", shown(&leader))).unwrap_or_default();
+    let leader = leader.map(|leader| format!("   meta leader: {}", shown(&leader))).unwrap_or_default();
     let of = match board.page {
         Page::Forest => String::new(),
         Page::Node | Page::Log => {
@@ -90,7 +90,7 @@ fn headline(board: &Board) -> Line<'static> {
     };
     Line::from(vec![
         Span::from(format!("{}{of}", board.forest)).bold(),
-        Span::from(format!("   {well} of {} are well{leader}", nodes.len() + board.absent.len())),
+        Span::from(format!("   {well} of {} healthy{leader}", nodes.len() + board.absent.len())),
     ])
 }
 
@@ -99,7 +99,7 @@ fn forest(board: &Board, frame: &mut Frame<'_>, area: Rect) {
     let height = u16::try_from(nodes.len()).unwrap_or(u16::MAX).saturating_add(2).min(area.height * 2 / 3);
     let absent = board.absent.iter().map(|absent| {
         let why = format!("{}  {}", absent.node_id, absent.error);
-        Line::from(vec![tinted("absent"), Span::from(format!("  {}", shown(&why)))])
+        Line::from(vec![tinted("missing"), Span::from(format!("  {}", shown(&why)))])
     });
     let absent: Vec<_> = absent.collect();
     let missing = u16::try_from(absent.len()).unwrap_or(u16::MAX).min(area.height / 4);
@@ -174,7 +174,7 @@ fn text_of(node: &Watched, column: Option<usize>) -> Span<'static> {
 }
 
 /// Builds a sparkline with the newest sample on the right and a dot for each missing one. It is scaled to the largest
-/// visible value, but at least to `least`.
+/// visible value, but at least to `min_scale`.
 fn curve(node: &Watched, area: Rect, of: impl Fn(&Sample) -> Option<f64>, least: f64) -> Sparkline<'static> {
     let seen = node.past.iter().rev().take(usize::from(area.width));
     let seen: Vec<_> = seen.map(|sample| of(sample).map(whole)).collect();
@@ -186,7 +186,7 @@ fn curve(node: &Watched, area: Rect, of: impl Fn(&Sample) -> Option<f64>, least:
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "what is measured is small, and never below zero"
+    reason = "measurements are small and never negative"
 )]
 fn whole(value: f64) -> u64 {
     (value * 1000.0) as u64
@@ -197,9 +197,9 @@ type Measured = (&'static str, fn(&Sample) -> Option<f64>, f64);
 
 const MEASURED: [Measured; 4] = [
     ("CPU, % of one core", |sample| sample.cpu, 100.0),
-    ("messages a second", |sample| sample.messages, 10.0),
+    ("messages/s", |sample| sample.messages, 10.0),
     ("memory, MB", |sample| sample.memory, 10.0),
-    ("NATS and back, ms", |sample| sample.round_trip, 5.0),
+    ("NATS RTT, ms", |sample| sample.round_trip, 5.0),
 ];
 
 /// Draws the page of one node: its checks, and charts of the last few minutes.
@@ -251,7 +251,7 @@ mod tests {
         let board = board();
         let wide = screen(&board, 100, 20);
         for part in
-            ["grove   0 of 3 are well", "grove-node-2  no agent", "40.0", "100.0", "··", "VERSION", "q: end"]
+            ["grove   0 of 3 healthy", "grove-node-2  no agent", "40.0", "100.0", "··", "VERSION", "q: quit"]
         {
             assert!(wide.contains(part), "no {part:?} in\n{wide}");
         }
@@ -267,7 +267,7 @@ mod tests {
         let mut board = board();
         board.press(KeyCode::Enter);
         let node = screen(&board, 100, 20);
-        assert!(node.contains("grove > grove-node-1") && node.contains("messages a second: 100.0"), "{node}");
+        assert!(node.contains("grove > grove-node-1") && node.contains("messages/s: 100.0"), "{node}");
         board.press(KeyCode::Char('l'));
         let node = "grove-node-1".parse().unwrap();
         (0..50).for_each(|n| board.write(&node, format!("line \u{1b}[2J {n}")));

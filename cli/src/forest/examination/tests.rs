@@ -17,13 +17,13 @@ fn node(n: u8) -> NodeId {
 /// Returns the probe result of a healthy node in a forest of three.
 fn look(n: u8) -> Look {
     let check = |name: CheckName| {
-        let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "well"});
+        let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
         (name.as_str().to_owned(), json!([check]))
     };
     let checks: serde_json::Map<_, _> = CheckName::ALL.into_iter().map(check).collect();
     let body = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node(n), "forest_id": "grove",
-        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "node_id": node(n), "address": null, "uptime_seconds": 1, "step": "ready",
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
@@ -82,9 +82,9 @@ type Fault = fn(&mut [Look]);
 /// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
 /// none).
 const FAULTS: &[(&str, Fault, usize, &str)] = &[
-    ("a machine is gone", |all| dies(all, 1), 1, "agent_unreachable"),
+    ("a machine is down", |all| dies(all, 1), 1, "agent_unreachable"),
     (
-        "two machines are gone",
+        "two machines are down",
         |all| {
             dies(all, 1);
             dies(all, 2);
@@ -93,9 +93,9 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         1,
         "agent_unreachable",
     ),
-    ("an agent is gone", |all| all[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
+    ("an agent is down", |all| all[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
     (
-        "the share is away for all",
+        "the share hangs on all nodes",
         |all| {
             for look in all {
                 ails(look, ShareMounted, Warn, Reason::ShareHung);
@@ -106,7 +106,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "share_hung",
     ),
     (
-        "an engine crashes again and again",
+        "an engine is in a crash loop",
         |all| engine_fails(all, 2, Reason::EngineCrashLoop),
         1,
         "engine_crash_loop",
@@ -132,7 +132,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "engine_port_taken",
     ),
     (
-        "a machine came up while the share was away",
+        "a machine booted while the share was unreachable",
         |all| {
             engine_fails(all, 1, Reason::EngineWaitsForRegistry);
             for look in all {
@@ -153,7 +153,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "share_wrong_password",
     ),
     (
-        "another firewall keeps the peers out",
+        "another firewall blocks the peers",
         |all| {
             ails(&mut all[0], FirewallRules, Warn, Reason::FirewallBlockedByOther);
             is_missed(all, 0);
@@ -164,7 +164,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "firewall_blocked_by_other",
     ),
     (
-        "two machines bear one name",
+        "two machines have the same node ID",
         |all| ails(&mut all[1], RegistryEntry, Warn, Reason::IdConflict),
         1,
         "id_conflict",
@@ -201,7 +201,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "nats_no_round_trip",
     ),
     (
-        "the registry is torn",
+        "the registry is corrupt",
         |all| ails(&mut all[0], RegistryEntry, Warn, Reason::RegistryCorrupt),
         1,
         "registry_corrupt",
@@ -214,7 +214,7 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
         "jetstream_disabled",
     ),
     (
-        "an engine that fails goes before a share that warns",
+        "a failed engine is reported before a share warning",
         |all| {
             ails(&mut all[0], ShareMounted, Warn, Reason::ShareHung);
             ails(&mut all[1], EngineProcess, Fail, Reason::EngineExited);
@@ -232,7 +232,7 @@ fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
         let found = findings(&looks);
         assert_eq!(found.len(), *count, "{what}: {found:#?}");
         assert_eq!(found[0].reason.as_ref().map_or("", ReasonCode::as_str), *reason, "{what}");
-        assert!(!found[0].message.contains(found[0].next.as_str()), "{what}: the remedy stands there twice");
+        assert!(!found[0].message.contains(found[0].next.as_str()), "{what}: the message repeats the remedy");
     }
 }
 
@@ -245,12 +245,12 @@ fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
     let lost = JetStreamReport { leaderless: 1, ..JetStreamReport::default() };
     report(&mut looks[1]).jetstream = Some(lost);
     let found = findings(&looks);
-    assert!(found[0].message.starts_with("a stream takes nothing in"), "{found:?}");
+    assert!(found[0].message.starts_with("1 stream has no leader"), "{found:?}");
     assert_eq!(found[0].nodes, ["grove-node-2"]);
     dies(&mut looks, 2);
     assert!(
         findings(&looks).iter().all(|finding| !finding.message.contains("stream")),
-        "its copies are away"
+        "the unreachable node explains the leaderless stream"
     );
 }
 
@@ -275,7 +275,7 @@ fn clock_skew_and_mixed_versions_are_reported() {
         found,
         [
             "the clock is 3600 s ahead of this machine's",
-            "the nodes run agents of several versions: 0.1.0, 0.2.0"
+            "the nodes run different versions of forest-agent: 0.1.0, 0.2.0"
         ]
     );
     let value: Value = serde_json::to_value(&findings(&looks)[0]).unwrap();
@@ -292,14 +292,14 @@ fn normal_startup_states_get_short_progress_messages() {
         report(&mut node).step = step.to_owned();
         crate::forest::diagnosis::on_its_way(report(&mut node))
     };
-    let enters = Some("entering itself in the registry");
+    let enters = Some("adding itself to the registry");
     assert_eq!(said("registry", Some((RegistryEntry, Reason::EntryMissing))), enters);
     assert_eq!(said("secrets", Some((RegistryEntry, Reason::SecretsMissing))), enters);
     assert_eq!(
         said("engine", Some((NatsServer, Reason::NatsUnreachable))),
         Some("the NATS server is starting")
     );
-    assert_eq!(said("witness", None), Some("at its last steps"));
+    assert_eq!(said("witness", None), Some("finishing startup"));
     assert_eq!(said("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
     assert_eq!(said("ready", None), None);
 }

@@ -138,7 +138,7 @@ pub fn renew<P: Programs>(
     Ok((edit_forest(registry, forest, worker.now, |record| plan.write(record)), plan, lost))
 }
 
-/// Reassigns these pending nodes to `worker`.
+/// Reassigns these pending nodes to `writer`.
 fn take<P: Programs>(plan: &mut Plan<P>, nodes: &[NodeId], worker: &Worker) {
     let pending = std::mem::take(&mut plan.pending).into_iter();
     plan.pending = pending
@@ -259,7 +259,7 @@ fn registered(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
     registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok()).collect()
 }
 
-/// Applies `change` to each node in turn. Returns the last changed registry, or `begun` if nothing changed.
+/// Applies `change` to each node in turn. Returns the last changed registry, or `initial` if nothing changed.
 fn fold(
     registry: &Registry,
     begun: Option<Registry>,

@@ -71,9 +71,9 @@ fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
     let err = plant(&registry, &grove(), &request(3), &worker("a", NOW)).unwrap_err();
     assert!(err.reason == Reason::NameTaken && err.message.contains("with 2 nodes"), "{err}");
     let err = plant(&active(2), &grove(), &request(2), &worker("a", NOW)).unwrap_err();
-    assert!(err.message.contains("is there already"), "{err}");
+    assert!(err.message.contains("already exists"), "{err}");
     let local =
-        Registry::parse(br#"{"forests":{"grove":{"provider":"local","status":"planting"}}}"#).unwrap();
+        Registry::parse(br#"{"forests":{"grove":{"provider":"local","status":"provisioning"}}}"#).unwrap();
     assert_eq!(
         plant(&local, &grove(), &request(2), &worker("a", NOW)).unwrap_err().reason,
         Reason::NameTaken
@@ -105,7 +105,7 @@ fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
     let later = NOW + SignedDuration::from_hours(3);
     let (third, plan, taken) = grow(&second.unwrap(), 3, &worker("c", later));
     assert_eq!(names(&taken), ["grove-node-2", "grove-node-3", "grove-node-4", "grove-node-5"]);
-    assert_eq!(plan.members.len(), 5, "four that were left are more than three");
+    assert_eq!(plan.members.len(), 5, "all four abandoned nodes are resumed, although only three were requested");
     assert!(third.unwrap().render().contains("\"c\""));
 }
 
@@ -129,7 +129,7 @@ fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
     }
     assert_eq!(bury(&buried), None);
     assert_eq!(Plan::live(&buried, &grove()).unwrap_err().reason, Reason::NameTaken);
-    assert_eq!(settle(&buried, &[]), None, "a late laptop does not revive it");
+    assert_eq!(settle(&buried, &[]), None, "a late update must not reactivate the forest");
     let cleared = clear(&buried, &grove(), NOW).unwrap();
     assert_eq!((cleared.entries(&grove()).len(), clear(&cleared, &grove(), NOW)), (0, None));
     assert_eq!(remove_forest(&cleared, &grove(), NOW).unwrap().forest(&grove()), None);
@@ -142,7 +142,7 @@ fn stored_record_matches_the_golden_file() {
     let (grove, mut states) = (grove(), Vec::new());
     let owner = Owner {
         label: "morpheus".to_owned(),
-        host: "laptop".to_owned(),
+        host: "cli-host".to_owned(),
         boot_id: "b".to_owned(),
         pid: 7,
         pid_start: 9,
@@ -167,7 +167,7 @@ fn stored_record_matches_the_golden_file() {
         states.push((what, registry.clone()));
     };
     let next = plant(&registry, &grove, &asked, &worker).unwrap().0;
-    then("planting", &mut registry, next);
+    then("provisioning", &mut registry, next);
     let members = Plan::find(&registry, &grove).unwrap().members;
     let next = settle(&registry, &members);
     then("planted", &mut registry, next);
@@ -182,18 +182,18 @@ fn stored_record_matches_the_golden_file() {
     let next = equip(&registry, &grove, &programs("agent-2"), None, NOW);
     then("upgraded", &mut registry, next);
     let next = adopt(&registry, &grove, &programs("agent-3"), NOW);
-    then("new nodes run others", &mut registry, next);
+    then("different binaries for new nodes", &mut registry, next);
     let next = renew::<Run>(&registry, &grove, &members[..1], &worker).unwrap().0;
-    then("a machine is made anew", &mut registry, next);
+    then("a machine is recreated", &mut registry, next);
     let next = shrink::<Run>(&registry, &grove, &members[0], NOW);
     then("shrunk", &mut registry, next);
     let gift = Gift { path: "forest.yaml".to_owned(), shelved: program("engine-file-a") };
     let gifts = Gifts { secrets: vec!["KEY".to_owned()], files: vec![gift] };
     let asked = Request { monitoring: Monitoring::Closed, gifts, ..asked };
     let next = plant(&registry, &"elm".parse().unwrap(), &asked, &worker).unwrap().0;
-    then("another, closed, with gifts", &mut registry, next);
+    then("second forest with closed monitoring and launch options", &mut registry, next);
     let next = bury(&registry);
-    then("half torn down", &mut registry, next);
+    then("partly torn down", &mut registry, next);
     crate::golden::is_as_ever("hetzner.txt", &states);
 }
 
@@ -206,8 +206,8 @@ fn unsafe_names_in_the_record_are_discarded() {
             "architecture": "x86_64", "agent": program(file), "engine_kind": "nats-server", "engine": program("n")});
         let mut registry: Value = serde_json::from_str(&active(1).render()).unwrap();
         let record = &mut registry["forests"]["grove"];
-        (record["planting"], record["programs"]) = (planting.into(), programs);
-        record["older"] = serde_json::json!([program("../secrets"), program("o")]);
+        (record["provisioning"], record["binaries"]) = (planting.into(), programs);
+        record["previous"] = serde_json::json!([program("../secrets"), program("o")]);
         Plan::find(&Registry::parse(registry.to_string().as_bytes()).unwrap(), &grove())
     };
     let plan = with("p1", "a").unwrap();

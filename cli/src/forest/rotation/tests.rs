@@ -23,7 +23,7 @@ fn report(node: u8, others: u8, rotation: Option<Progress>) -> Value {
     checks["peers:reachable"][0]["peers"] = (0..others).map(peer).collect();
     json!({
         "status": "pass", "version": "1", "releaseId": "", "serviceId": "", "forest_id": "grove", "node_id": format!("n{node}"),
-        "role": "none", "cpu_hour": [], "encrypts": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "address": null, "uptime_seconds": 1, "step": "ready", "checks": checks, "rotation": rotation,
         "engine": {"kind": "nats-server", "version": null, "pid": 1, "restarts": 0, "last_exit": null, "log_tail": []},
@@ -89,7 +89,7 @@ fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
     };
     reports[0]["status"] = "warn".into();
     reports[0]["checks"]["share:mounted"][0]["status"] = "warn".into();
-    assert!(names(&reports)[0].starts_with("Advance"), "that is no matter of routes");
+    assert!(names(&reports)[0].starts_with("Advance"), "a share warning must not block the rotation");
     reports[0]["checks"]["nats:jetstream"][0]["status"] = "warn".into();
     assert_eq!(names(&reports), ["n1"]);
     reports[1]["engine"] = Value::Null;
@@ -103,7 +103,7 @@ fn node_that_lags_behind_the_stage_is_named() {
     let mut reports = three(Some(record.progress()));
     reports[2]["rotation"] = json!(Progress::NONE);
     let Next::Wait(behind) = next(record, &told(&reports), true) else { panic!() };
-    assert_eq!(behind, [("n3".parse().unwrap(), "has not come to stage offered yet".to_owned())]);
+    assert_eq!(behind, [("n3".parse().unwrap(), "has not reached rotation stage offered yet".to_owned())]);
 }
 
 proptest! {

@@ -27,7 +27,7 @@ use crate::webdav::Place;
 /// Server label that holds the ID of the node's subaccount.
 pub const LABEL: &str = "account";
 /// Subaccount label that identifies the CLI host that the account belongs to.
-const LAPTOP: &str = "laptop";
+const LAPTOP: &str = "cli-host";
 /// Timeout for creating an account, longer than any observed duration.
 const MAKING: Duration = Duration::from_secs(300);
 /// Access settings for node accounts. Nodes are inside Hetzner's network, so their passwords need not work from outside
@@ -55,8 +55,8 @@ pub struct Account {
 }
 
 impl Accounts {
-    /// Finds the accounts for the directory that `username` sees at `folders`. Returns `None` if the box is not in the
-    /// token's project, or if the directory is the root of the box, which only the main account can access.
+    /// Finds the accounts for the directory that `username` sees at `dir_segments`. Returns `None` if the box is not in
+    /// the token's project, or if the directory is the root of the box, which only the main account can access.
     pub async fn find(api: Storage, username: &str, folders: &[String]) -> Result<Option<Self>, ApiError> {
         let main = main_account(username);
         let boxes = api.boxes().await?;
@@ -118,7 +118,7 @@ impl Accounts {
                     return self.usable(found, password.clone());
                 }
                 Some(_) if begun.elapsed() < MAKING => tokio::time::sleep(self.api.pause()).await,
-                Some(_) => return Err(self.strange("an account is not ready after minutes")),
+                Some(_) => return Err(self.strange("timed out waiting for a subaccount to become ready")),
                 None => {
                     let labels = own.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
                     let what =
@@ -143,17 +143,17 @@ impl Accounts {
         let all = self.api.subaccounts(storage_box, "").await?;
         let made = all.into_iter().find(|account| account.id == id);
         made.map_or_else(
-            || Err(self.strange("it does not list what it made")),
+            || Err(self.strange("the new subaccount is missing from the listing")),
             |made| self.usable(made, password),
         )
     }
 
     fn usable(&self, found: Subaccount, password: Secret) -> Result<Account, ApiError> {
         let (Some(username), Some(server)) = (found.username, found.server) else {
-            return Err(self.strange("an account that is made has no name or no host"));
+            return Err(self.strange("the new subaccount has no user name or no host name"));
         };
         let Some(place) = registry_at(&server) else {
-            return Err(self.strange("the host of an account is none"));
+            return Err(self.strange("a subaccount has an invalid host name"));
         };
         let share = Share { source: source(place.host(), &username, &[]), username, password };
         Ok(Account { id: found.id, share, place })
@@ -161,7 +161,7 @@ impl Accounts {
 
     /// Deletes the accounts that this command created but no server references, because another command created the
     /// server first or no server was created. For each server that does use this command's account, also deletes the
-    /// node's previous accounts listed in `before`.
+    /// node's previous accounts listed in `previous`.
     pub async fn tidy(&self, servers: &[Server], before: &[Subaccount]) -> Result<(), ApiError> {
         let is_named =
             |id: u64| servers.iter().any(|server| server.labels.get(LABEL) == Some(&id.to_string()));

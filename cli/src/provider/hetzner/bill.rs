@@ -64,10 +64,10 @@ mod tests {
     fn cost_sums_managed_servers_and_boxes_at_their_location_prices() {
         let prices = |net: &str| json!([{"location": "fsn1", "price_monthly": {"net": net}}, {"location": "hel1", "price_monthly": {"net": "99"}}]);
         let at = |id: u64, kind: &str| json!({"id": id, "name": "n", "server_type": {"name": kind}, "location": {"name": "fsn1"}});
-        let servers: Vec<Server> = read(json!([at(1, "cx23"), at(2, "cx23"), at(3, "of tomorrow")]));
+        let servers: Vec<Server> = read(json!([at(1, "cx23"), at(2, "cx23"), at(3, "unknown-type")]));
         let types: Vec<ServerType> = read(json!([{"id": 1, "name": "cx23", "prices": prices("3.49")}]));
         let a_box = |owner: &str| json!({"id": 7, "storage_box_type": {"name": "bx11"}, "location": {"name": "fsn1"}, "labels": {"managed-by": owner}});
-        let boxes: Vec<StorageBox> = read(json!([a_box("morpheus"), a_box("somebody")]));
+        let boxes: Vec<StorageBox> = read(json!([a_box("morpheus"), a_box("other-tool")]));
         let kinds: Vec<BoxType> = read(json!([{"name": "bx11", "prices": prices("3.20")}]));
         let bill = sum(&servers, &types, &boxes, &kinds, "EUR".into());
         assert_eq!(

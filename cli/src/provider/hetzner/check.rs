@@ -55,7 +55,8 @@ fn config(checks: &mut Checks<'_>) {
         _ => checks.warn(
             "config",
             "machine.provider",
-            "is not hetzner: forests are planted on this machine unless the command says cloud".to_owned(),
+            "not set to hetzner, so `morpheus plant` does not use the cloud unless you run `morpheus plant \
+             cloud`".to_owned(),
         ),
     }
     checks.private(&path);
@@ -63,11 +64,11 @@ fn config(checks: &mut Checks<'_>) {
     checks.note("config", "machine", machine.map(|machine| about(&machine)));
     let storage = registry::storage(&path, checks.env).map_err(Failure::from).and_then(|storage| {
         let (place, _, share) = storage.ok_or_else(|| {
-            let message = "registry.type is not storagebox: forests in the cloud need a share which laptop and \
-                           nodes both reach";
+            let message = "registry.type is not storagebox; cloud forests need a share that both the CLI \
+                           and the nodes can reach";
             Failure::new(Reason::ConfigInvalid, message)
         })?;
-        Ok(format!("laptop: {}, nodes: {}", place.dir(), share.source))
+        Ok(format!("CLI: {}, nodes: {}", place.dir(), share.source))
     });
     checks.note("config", "registry", storage);
 }
@@ -79,14 +80,15 @@ async fn network(checks: &mut Checks<'_>) {
     let ipv4 = machine.as_ref().is_ok_and(|machine| machine.as_ref().is_some_and(|machine| machine.ipv4));
     match (has_ipv6(), ipv4) {
         (true, _) => {
-            let detail = "this machine has a way into the IPv6 internet";
+            let detail = "this machine has IPv6 connectivity";
             checks.note("network", "ipv6", Ok(detail.to_owned()));
         }
         (false, true) => {
-            checks.note("network", "ipv6", Ok("none here; nodes get an IPv4 as well".to_owned()));
+            checks.note("network", "ipv6", Ok(
+                "this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used".to_owned()));
         }
         (false, false) => {
-            let message = format!("none here, and nodes have nothing else: {}", Reason::NoIpv6.remedy());
+            let message = format!("this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}", Reason::NoIpv6.remedy());
             checks.note("network", "ipv6", Err(Failure::new(Reason::NoIpv6, message)));
         }
     }
@@ -102,26 +104,27 @@ async fn network(checks: &mut Checks<'_>) {
 /// Checks the `ssh` binary and the key for new machines.
 async fn login(checks: &mut Checks<'_>) {
     let program = ssh::program(checks.env).map(|path| path.display().to_string());
-    checks.note("ssh", "program", program);
+    checks.note("ssh", "binary", program);
     let machine = checks.path().ok().and_then(|path| machine(&path, checks.env).ok()).unwrap_or_default();
     let key = key::find(&machine, checks.env).and_then(|key| {
         let missing = || {
-            let message = format!("no public key is to be found: {}", Reason::SshNoKey.remedy());
+            let message = format!("no SSH public key found; {}", Reason::SshNoKey.remedy());
             Failure::new(Reason::SshNoKey, message)
         };
         key.ok_or_else(missing)
     });
     checks.note("ssh", "key", key.as_ref().map(|key| key.name.clone()).map_err(Clone::clone));
     if machine.key_path.is_some() && ssh::private_key(&machine).is_none() {
-        let detail = "the private half does not lie beside it: ssh has to find it by itself (an ssh agent)";
+        let detail = "the private key is not next to the public key, so ssh must find it elsewhere, such as \
+                      in ssh-agent";
         checks.warn("ssh", "private key", detail.to_owned());
     }
     let (Ok(key), Ok(site)) = (key, Site::open(checks.named, checks.env)) else { return };
     let Ok(api) = site.api() else { return };
     let keys = in_time(async { Ok(api.ssh_keys().await?) }).await;
     let there = keys.map(|keys| match key.among(&keys) {
-        Some(there) => format!("the project has it as {}", there.name),
-        None => "the project does not have it yet: plant uploads it".to_owned(),
+        Some(there) => format!("the key is in the Hetzner project as {}", there.name),
+        None => "the key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
     });
     checks.note("ssh", "project", there);
 }
@@ -139,12 +142,12 @@ async fn doors(checks: &mut Checks<'_>, fix: bool) {
     let Ok(api) = site::boxes(&path, env) else { return };
     match in_time(shut_doors(&api, &username, fix)).await {
         Ok(Some(shut)) if shut.is_empty() => {
-            let detail = "WebDAV, SMB and external reachability are switched on";
-            checks.note("storage", "switches", Ok(detail.to_owned()));
+            let detail = "WebDAV, SMB and external reachability are enabled";
+            checks.note("storage", "access settings", Ok(detail.to_owned()));
         }
         Ok(Some(shut)) => {
-            let message = format!("off: {}; {}", shut.join(", "), Reason::StorageboxShut.remedy());
-            checks.note("storage", "switches", Err(Failure::new(Reason::StorageboxShut, message)));
+            let message = format!("disabled on the Storage Box: {}; {}", shut.join(", "), Reason::StorageboxShut.remedy());
+            checks.note("storage", "access settings", Err(Failure::new(Reason::StorageboxShut, message)));
         }
         // The token may be limited to servers, or the box may be in another project.
         Ok(None) | Err(_) => {}
@@ -163,7 +166,7 @@ fn storage(checks: &mut Checks<'_>) {
             writing(checks, &site);
         }
         Ok(false) => {
-            let detail = format!("{} is not there yet: plant makes it", site.shelf.url(""));
+            let detail = format!("{} does not exist yet; `morpheus plant` creates it", site.shelf.url(""));
             checks.warn("storage", "directory", detail);
         }
         Err(err) => return checks.note("storage", "directory", Err(err)),
@@ -172,12 +175,12 @@ fn storage(checks: &mut Checks<'_>) {
     if let Ok(registry) = &registry {
         let nodes = shelf::connections(registry);
         let detail =
-            format!("{} of about {CONNECTIONS} connections, and this laptop's", counted(nodes, "node"));
+            format!("{} and the CLI use one connection each, out of about {CONNECTIONS}", counted(nodes, "node"));
         match nodes + 1 > CONNECTIONS {
             true => checks.warn(
                 "storage",
                 "connections",
-                format!("{detail}: more than a StorageBox is known to take"),
+                format!("{detail}; this exceeds the known Storage Box limit"),
             ),
             false => checks.note("storage", "connections", Ok(detail)),
         }
@@ -194,14 +197,15 @@ fn writing(checks: &mut Checks<'_>, site: &Site) {
     match site.try_writing() {
         // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
         Err(err) if err.reason == Reason::RegistryLeaseHeld => {
-            checks.warn("storage", "writing", err.message);
+            checks.warn("storage", "write access", err.message);
         }
         tried => {
             let detail = |honours| match honours {
-                true => "files can be written, and changes of others are noticed (If-Match)",
-                false => "files can be written; the server ignores If-Match, so the lease alone excludes",
+                true => "the share is writable, and the server detects concurrent changes (If-Match)",
+                false => "the share is writable; the server ignores If-Match, so only the lease prevents \
+                          concurrent updates",
             };
-            checks.note("storage", "writing", tried.map(|honours| detail(honours).to_owned()));
+            checks.note("storage", "write access", tried.map(|honours| detail(honours).to_owned()));
         }
     }
 }
@@ -217,7 +221,7 @@ async fn in_time<T>(asked: impl Future<Output = Result<T, Failure>>) -> Result<T
     tokio::time::timeout(PATIENCE, asked).await.unwrap_or_else(|_| {
         let reason = Reason::HetznerUnreachable;
         let message =
-            format!("Hetzner Cloud: no answer within {} s; {}", PATIENCE.as_secs(), reason.remedy());
+            format!("Hetzner Cloud: no response within {} s; {}", PATIENCE.as_secs(), reason.remedy());
         Err(Failure::new(reason, message))
     })
 }
@@ -229,7 +233,7 @@ async fn provider(api: &Hetzner, machine: &Machine) -> Result<String, Failure> {
     let offers = offers(machine, &catalogue, jiff::Timestamp::now())?;
     let (best, currency) = (&offers[0], &catalogue.currency);
     Ok(format!(
-        "the token is good; a {} in {} is {} {currency} an hour; {} of morpheus's in the project",
+        "the token is valid; a {} in {} costs {} {currency} per hour; morpheus manages {} in the project",
         best.server_type,
         best.location,
         best.hourly.net,

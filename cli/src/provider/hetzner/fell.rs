@@ -23,8 +23,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Deletes the servers, the firewall and the placement groups of a forest instance.
 ///
 /// # Errors
-/// Returns the first [`Failure`] after the other steps of the same round have been attempted, or a timeout after
-/// `limit`.
+/// Returns the first [`Failure`] after the other steps of the same round have been attempted, or a timeout error
+/// after `timeout`.
 pub async fn fell(api: &Hetzner, mark: &Mark, limit: Duration) -> Result<(), Failure> {
     let until = Instant::now() + limit;
     loop {

@@ -19,7 +19,7 @@ use crate::forest::gifts::Gifts;
 use crate::forest::shelf::{Programs, Shelved};
 
 /// Directory of the records, relative to the user's state directory.
-const DIR: &str = "morpheus/programs";
+const DIR: &str = "morpheus/binaries";
 
 /// Role of a binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,8 +102,8 @@ impl Given {
     }
 }
 
-/// Returns the binaries for new nodes. `said` is what the registry claims that the existing nodes run, `given` is the
-/// local deployment record, and `here` holds the binaries found locally. The function is pure.
+/// Returns the binaries for new nodes. `recorded` is what the registry claims that the existing nodes run, `deployed`
+/// is the local deployment record, and `local` holds the binaries found locally. The function is pure.
 ///
 /// # Errors
 /// Returns a [`Failure`] if only the registry vouches for a binary. The message lists the options that specify a
@@ -131,8 +131,8 @@ pub fn agreed(
     let (mut options, files): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
     options.dedup();
     let message = format!(
-        "this laptop did not hand out what the nodes run, and has no such file: only the registry names {}, and every \
-         node can write there. Say what new nodes are to run: {}",
+        "cannot verify {}: this machine neither deployed nor has a copy of what the registry lists, and any \
+         node can modify the registry; specify the binaries for new nodes: {}",
         files.join(" and "),
         options.join(" ")
     );
@@ -183,7 +183,7 @@ impl Records {
     }
 
     fn gifts_path(&self, mark: &Mark) -> Option<PathBuf> {
-        Some(self.path(mark)?.with_extension("gifts.json"))
+        Some(self.path(mark)?.with_extension("launch-options.json"))
     }
 
     /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
@@ -255,7 +255,7 @@ mod tests {
         // A binary that was merely found locally is no replacement unless the operator specified it.
         let message = refused(&given(&own), Some(&own), &nobody);
         assert!(
-            message.contains("names forest-agent-e,") && message.ends_with(": --agent-binary FILE"),
+            message.contains("cannot verify forest-agent-e:") && message.ends_with(": --agent-binary FILE"),
             "{message}"
         );
         assert_eq!(agreed(&said, &given(&own), Some(&own), &named(true, false)), Ok(own.clone()));
@@ -278,7 +278,7 @@ mod tests {
         records.note(&mark, [(Part::Agent, &program("forest-agent", '2'))]).unwrap();
         assert!(records.of(&mark).has_all(&programs('2', '1')));
         assert_eq!(records.of(&Mark { planting: "p2".to_owned(), ..mark.clone() }), Given::default());
-        let path = home.path().join("morpheus/programs/grove-p1.json");
+        let path = home.path().join("morpheus/binaries/grove-p1.json");
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         records.forget(&mark);
         assert!(!path.exists());

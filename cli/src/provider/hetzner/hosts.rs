@@ -4,7 +4,8 @@ use super::api::wire::{Server, ServerStatus};
 use super::labels::Mark;
 use crate::forest::hosts::{Host, Hosts};
 
-/// Returns the address at which to reach a server. Prefers IPv4 if `v6` is false, meaning that this host has no IPv6.
+/// Returns the address at which to reach a server. Prefers IPv4 if `has_ipv6` is false, meaning that this host has no
+/// IPv6.
 pub fn host(server: &Server, v6: bool) -> Option<Host> {
     let ip = match v6 {
         true => server.address(),
@@ -31,7 +32,7 @@ mod tests {
     fn servers_are_matched_to_nodes_by_name_and_labels() {
         let server = |name: &str, planting: &str| -> Server {
             let labels =
-                json!({"managed-by": "morpheus", "forest": "grove", "planting": planting, "node": name});
+                json!({"managed-by": "morpheus", "forest": "grove", "instance": planting, "node": name});
             let net = json!({"ipv6": {"ip": "2001:db8:1::/64"}, "ipv4": {"ip": "192.0.2.1"}});
             serde_json::from_value(
                 json!({"id": 1, "name": name, "status": "running", "labels": labels, "public_net": net}),
@@ -43,6 +44,7 @@ mod tests {
         let node = |n: u8| -> NodeId { format!("grove-node-{n}").parse().unwrap() };
         let ip = |v6| hosts(&servers, &mark, v6).get(&node(1)).unwrap().ip().to_string();
         assert_eq!((ip(true).as_str(), ip(false).as_str()), ("2001:db8:1::1", "192.0.2.1"));
-        assert_eq!(hosts(&servers, &mark, true).get(&node(2)), None, "another planting's");
+        assert_eq!(hosts(&servers, &mark, true).get(&node(2)), None,
+            "a server of another forest instance must be ignored");
     }
 }

@@ -57,7 +57,7 @@ impl Site {
             Ok::<_, Failure>(accounts.tidy(&servers, before).await?)
         };
         if let Err(err) = tidied.await {
-            tracing::warn!("an account on the Storage Box that nobody uses may be left: {}", err.message);
+            tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
         }
     }
 
@@ -72,7 +72,7 @@ impl Site {
         let accounts = match self.accounts().await {
             Err(err) if !may_have_accounts(servers) => {
                 tracing::warn!(
-                    "it is not known whether nodes had accounts on the Storage Box: {}",
+                    "failed to check whether the nodes had Storage Box subaccounts: {}",
                     err.message
                 );
                 return Ok(());
@@ -95,14 +95,15 @@ impl Site {
         let mark = forest.plan.mark();
         let accounts = self.accounts().await?.ok_or_else(|| {
             let message = format!(
-                "the project of the token has no Storage Box that {} opens, so its nodes can have no accounts there",
+                "cannot create node subaccounts: the API token's project has no Storage Box with the \
+                 account {}",
                 self.share.username
             );
             Failure::new(Reason::NotSupported, message)
         })?;
         // Create no account for a node that is unreachable or would refuse `remount`.
         forest.exec(node, &["check-state"], node, progress).await?;
-        progress.at(node.as_str(), "gets an account of its own");
+        progress.at(node.as_str(), "creating a Storage Box subaccount");
         let before = accounts.of_nodes(&mark).await?;
         let Account { id, share, .. } = accounts.open(&mark, node).await?;
         let told = json!({
@@ -122,9 +123,9 @@ impl Site {
         let had_its_own = before.iter().any(|account| account.username.as_deref() == Some(replaced));
         let knows = match had_its_own || replaced.is_empty() || replaced == share.username {
             true => String::new(),
-            false => format!("; it has known the password of {}, too: change that", plain::line(replaced)),
+            false => format!("; the node also knew the password of {}, so change that password", plain::line(replaced)),
         };
-        progress.end(node.as_str(), &format!("opens the share as {}{knows}", share.username));
+        progress.end(node.as_str(), &format!("share mounted as {}{knows}", share.username));
         Ok(())
     }
 

@@ -99,7 +99,7 @@ async fn follow(mut command: Command, node: NodeId, ip: IpAddr, hear: mpsc::Send
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|err| err.to_string())?;
         let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
-            return Err("ssh has no output".to_owned());
+            return Err("failed to capture the output of ssh".to_owned());
         };
         let mut complaint = String::new();
         let complain = async {
@@ -118,7 +118,7 @@ async fn follow(mut command: Command, node: NodeId, ip: IpAddr, hear: mpsc::Send
         let status = child.wait().await.map_err(|err| err.to_string())?;
         match status.success() {
             true => Ok(()),
-            false => Err(format!("ssh root@{ip} ended with {status}: {}", plain::line(complaint.trim()))),
+            false => Err(format!("ssh root@{ip} failed with {status}: {}", plain::line(complaint.trim()))),
         }
     }
     .await;

@@ -39,9 +39,9 @@ fn read(path: &Path) -> Result<String, Failure> {
     let file = std::fs::File::open(path).map_err(|err| wrong(&format!("cannot be read: {err}")))?;
     let mut text = String::new();
     let read = file.take(LONGEST).read_to_string(&mut text);
-    read.map_err(|err| wrong(&format!("is no public key: {err}")))?;
+    read.map_err(|err| wrong(&format!("is not a public key: {err}")))?;
     if text.starts_with("-----BEGIN") {
-        return Err(wrong("is a private key: name the file beside it that ends in .pub"));
+        return Err(wrong("is a private key; use the matching .pub file"));
     }
     let line = text.trim();
     let mut words = line.split_whitespace();
@@ -49,13 +49,14 @@ fn read(path: &Path) -> Result<String, Failure> {
     let known = ["ssh-", "ecdsa-", "sk-"].iter().any(|begin| kind.starts_with(begin));
     match words.next() {
         Some(_) if known && !line.contains('\n') => Ok(line.to_owned()),
-        _ => Err(wrong("is no public key: its line begins with ssh-ed25519, ssh-rsa or ecdsa-…")),
+        _ => Err(wrong(
+            "is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…")),
     }
 }
 
 /// Derives the key's name in the project from its comment, or else from the user name.
 fn name(key: &str, env: &Environment) -> String {
-    let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("laptop");
+    let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("cli");
     let plain: String =
         comment.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.@".contains(*c)).collect();
     format!("morpheus-{plain}")
@@ -86,9 +87,9 @@ mod tests {
         let machine = Machine { key_path: Some("key".into()), ..Machine::default() };
         for (text, part) in [
             ("-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2", "is a private key"),
-            ("hunter2", "is no public key"),
-            ("ssh-rsa", "is no public key"),
-            ("ssh-rsa AAAA\nssh-rsa hunter2", "is no public key"),
+            ("hunter2", "is not a public key"),
+            ("ssh-rsa", "is not a public key"),
+            ("ssh-rsa AAAA\nssh-rsa hunter2", "is not a public key"),
         ] {
             let err = in_home("key", text, &machine).unwrap_err();
             assert!(err.message.contains(part) && !err.message.contains("hunter2"), "{err}");

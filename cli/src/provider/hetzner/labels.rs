@@ -13,12 +13,12 @@ const GROUP: u64 = 10;
 /// TCP ports that the cloud firewall opens to all sources. Restricting the sources is left to each node.
 const PORTS: [(&str, &str); 7] = [
     ("22", "ssh"),
-    ("6222", "routes between the nodes"),
-    ("6223", "the witness's route"),
-    ("4224", "clients with keys"),
-    ("6224", "the routes of the servers that take them"),
-    ("8222", "monitoring"),
-    ("8223", "the agent's health"),
+    ("6222", "NATS cluster routes"),
+    ("6223", "NATS witness routes"),
+    ("4224", "authenticated NATS clients (ingress)"),
+    ("6224", "NATS ingress server routes"),
+    ("8222", "NATS monitoring"),
+    ("8223", "forest-agent health"),
 ];
 
 /// Identifies one instance of a forest in resource labels.
@@ -32,7 +32,7 @@ pub struct Mark {
 impl Mark {
     /// Returns the labels for forest-wide resources.
     pub fn labels(&self) -> Labels {
-        let pairs = [MANAGED, ("forest", self.forest.as_str()), ("planting", &self.planting)];
+        let pairs = [MANAGED, ("forest", self.forest.as_str()), ("instance", &self.planting)];
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
@@ -57,7 +57,7 @@ impl Mark {
     pub fn firewall_selector(&self) -> String {
         crate::provider::hetzner::api::calls::selector(&[
             ("forest", self.forest.as_str()),
-            ("planting", &self.planting),
+            ("instance", &self.planting),
         ])
     }
 
@@ -82,7 +82,7 @@ pub fn rules() -> Vec<Rule> {
         description: Some(what.to_owned()),
     };
     let ports = PORTS.iter().map(|(port, what)| open("tcp", Some(port), what));
-    ports.chain([open("icmp", None, "errors and ping")]).collect()
+    ports.chain([open("icmp", None, "ICMP errors and ping")]).collect()
 }
 
 #[cfg(test)]

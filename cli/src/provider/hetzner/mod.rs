@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   desired (record, configuration) ──┐
-//!                                     ├─► plan::steps / removal::steps, pure ──► create / destroy, concurrently
+//!                                     ├─► create::plan / destroy::plan, pure ──► create / destroy, concurrently
 //!   observed (what the API lists) ────┘                 ▲                                  │
 //!                                                       └────────── observed again ◄───────┘
 //! ```

@@ -55,7 +55,7 @@ impl Catalogue {
     }
 }
 
-/// Returns the offers for `wanted`, best first. The list is never empty.
+/// Returns the offers for `config`, best first. The list is never empty.
 ///
 /// # Errors
 /// Returns a [`Failure`] that names the configuration value that matches nothing, and suggests alternatives.
@@ -73,7 +73,8 @@ pub fn offers(wanted: &Machine, catalogue: &Catalogue, now: Timestamp) -> Result
     if offers.is_empty() {
         let names: Vec<&str> = types.iter().map(|kind| kind.name.as_str()).collect();
         return Err(wrong(format!(
-            "machine.hetzner.server_type: {} is not to be had in {} nor near it: choose another type or location",
+            "machine.hetzner.server_type: {} is not available in {} or nearby locations; choose another \
+             type or location",
             names.join(" or "),
             wanted.location
         )));
@@ -118,7 +119,7 @@ fn types<'a>(
         }
     }
     if found.is_empty() {
-        return Err(wrong(format!("machine.hetzner.server_type: {first} is no more: choose another type")));
+        return Err(wrong(format!("machine.hetzner.server_type: {first} has been retired; choose another type")));
     }
     Ok(found)
 }
@@ -145,7 +146,8 @@ fn cheapest<'a>(
     all.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     if all.is_empty() {
         return Err(wrong(format!(
-            "no type of at least {} cores and {} GB is to be had in {}: set machine.hetzner.server_type",
+            "no server type with at least {} cores and {} GB is available in {}; set \
+             machine.hetzner.server_type",
             MODEST.0, MODEST.1, wanted.location
         )));
     }
@@ -176,7 +178,7 @@ fn image(wanted: &Machine, catalogue: &Catalogue, architecture: &str) -> Result<
     let found = catalogue.images.iter().find(|image| image.architecture == architecture);
     found.map(|image| image.id).ok_or_else(|| {
         let name = &wanted.image;
-        wrong(format!("machine.hetzner.image: there is no {name} for {architecture}: write debian-12"))
+        wrong(format!("machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"))
     })
 }
 
@@ -190,7 +192,7 @@ fn unknown<'a>(key: &str, name: &str, known: impl Iterator<Item = &'a str>) -> F
     let known: Vec<&str> = known.collect();
     let near = nearest(name, known.iter().copied()).map(|near| format!(" (did you mean {near}?)"));
     wrong(format!(
-        "machine.hetzner.{key}: there is no `{}`{}; there are {}",
+        "machine.hetzner.{key}: unknown value `{}`{}; valid values: {}",
         name.escape_default(),
         near.unwrap_or_default(),
         known.join(", ")

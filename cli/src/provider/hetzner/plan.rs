@@ -85,17 +85,17 @@ pub struct Learnt {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocked {
     /// The project has resources of another forest instance with the same name.
-    #[error("the project has things of another forest {forest}: {}", .names.join(", "))]
+    #[error("the project has resources of another forest named {forest}: {}", .names.join(", "))]
     Strangers {
         forest: String,
         /// Names of those resources.
         names: Vec<String>,
     },
     /// A resource without this forest's labels already has the name.
-    #[error("the project has something else named {0}")]
+    #[error("the project already has an unrelated resource named {0}")]
     Taken(String),
     /// All offers are sold out.
-    #[error("every machine that was asked for is sold out")]
+    #[error("all requested server types are sold out")]
     SoldOut,
 }
 
@@ -141,7 +141,7 @@ impl Step {
     }
 }
 
-/// Returns the next steps, which can run concurrently. `offers` is the number of offers, which are tried in index
+/// Returns the next steps, which can run concurrently. `offer_count` is the number of offers, which are tried in index
 /// order.
 pub fn steps(wish: &Wish, offers: usize, seen: &Seen, learnt: &Learnt) -> Result<Vec<Step>, Blocked> {
     let names = seen.strangers(&wish.mark);

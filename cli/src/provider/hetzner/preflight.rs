@@ -64,14 +64,14 @@ impl Site {
         let mut offers = offers(&self.machine, &catalogue, Timestamp::now())?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = format!(
-                "this machine has no way into the IPv6 internet, and the nodes have nothing else: {}",
+                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
                 Reason::NoIpv6.remedy()
             );
             return Err(Failure::new(Reason::NoIpv6, message));
         }
         let Some(key) = key::find(&self.machine, &self.env)? else {
             let message =
-                format!("no public key for the new machines is to be found: {}", Reason::SshNoKey.remedy());
+                format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
             return Err(Failure::new(Reason::SshNoKey, message));
         };
         let said = plan.and_then(|plan| plan.programs.clone());
@@ -79,7 +79,8 @@ impl Site {
             offers.retain(|offer| is_of(offer, &programs.architecture));
             if offers.is_empty() {
                 let message = format!(
-                    "machine.hetzner.server_type: the nodes of this forest are {} machines: name a type of those",
+                    "machine.hetzner.server_type: the nodes of this forest are {} machines; choose a type \
+                     with that architecture",
                     plain::line(&programs.architecture)
                 );
                 return Err(Failure::new(Reason::ConfigInvalid, message));
@@ -101,12 +102,13 @@ impl Site {
     fn shared(&self) -> String {
         let username = &self.share.username;
         format!(
-            "each node is told the password of {username}, and can open all that {username} can: the token's project has no \
-             such Storage Box, or the registry lies at its top"
+            "every node receives the password of {username} and can access everything that {username} can; \
+             per-node subaccounts are unavailable because the Storage Box is not in the API token's project \
+             or the registry is in its root directory"
         )
     }
 
-    /// Returns the binaries for new nodes, and their sources unless they are already on the share. `known` holds the
+    /// Returns the binaries for new nodes, and their sources unless they are already on the share. `existing` holds the
     /// binaries that the existing nodes run, according to the registry.
     async fn supplies(
         &self,
@@ -124,7 +126,7 @@ impl Site {
         }
         let architecture = Architecture::of_api(&offer.architecture).ok_or_else(|| {
             let message = format!(
-                "{} is of an architecture that is not known here: {}",
+                "server type {} has an unsupported architecture: {}",
                 offer.server_type, offer.architecture
             );
             Failure::new(Reason::ConfigInvalid, message)
@@ -168,7 +170,7 @@ impl Site {
         taken.map_or(Ok(()), |server| {
             let reason = Reason::HetznerNameTaken;
             let message = format!(
-                "Hetzner Cloud: the project has another server named {}; {}",
+                "Hetzner Cloud: the project already has an unrelated server named {}; {}",
                 server.name,
                 reason.remedy()
             );
@@ -182,13 +184,13 @@ fn is_of(offer: &Offer, architecture: &str) -> bool {
     Architecture::of_api(&offer.architecture).is_some_and(|of| of.name() == architecture)
 }
 
-/// Returns a note on how NimsForest behaves in a forest of `all` nodes, if there is more than one.
+/// Returns a note on how NimsForest behaves in a forest of `total_nodes` nodes, if there is more than one.
 fn roles(kind: EngineKind, all: usize) -> Option<String> {
     (kind == EngineKind::Nimsforest && all > 1).then(|| {
         format!(
-            "NimsForest runs on one of the {all} nodes at a time; the others run a nats-server beside it and stand by. It \
-             knows neither passwords nor TLS between nodes: what they tell each other goes in clear, and the firewall alone \
-             keeps others out"
+            "NimsForest runs on one of the {all} nodes at a time, and the others run a standby nats-server. \
+             NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
+             unencrypted and protected only by the firewall"
         )
     })
 }
@@ -198,8 +200,9 @@ fn connections(registry: &Registry, more: usize) -> Option<String> {
     // The CLI needs one connection too.
     (planned + 1 > CONNECTIONS).then(|| {
         format!(
-            "{} will hold a connection to the share each; a StorageBox is known to take about {CONNECTIONS} of an \
-             account at the same moment, the laptop's among them: ask for more, or spread forests over accounts",
+            "{} will each hold a connection to the share, but a Storage Box accepts only about \
+             {CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
+             higher limit, or spread forests over several accounts",
             counted(planned, "node")
         )
     })

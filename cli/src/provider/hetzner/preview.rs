@@ -41,7 +41,7 @@ pub(super) fn of(site: &Site, plan: &Plan, prepared: &Prepared) -> Result<(Value
         "ssh_key": prepared.key.name,
         "image": site.machine.image,
         "ipv4": site.machine.ipv4,
-        "programs": programs.all().map(|program| format!("{BIN}/{}", program.file)).collect::<Vec<_>>(),
+        "binaries": programs.all().map(|program| format!("{BIN}/{}", program.file)).collect::<Vec<_>>(),
         "notes": prepared.notes,
     });
     Ok((json, text(site, plan, prepared, &told)))
@@ -67,36 +67,37 @@ fn text(site: &Site, plan: &Plan, prepared: &Prepared, told: &[(&NodeId, String)
         (all.net, all.gross)
     };
     let mut text = format!(
-        "{} would be planted on Hetzner Cloud: {}, nothing is done yet\n{}\n\nin all {net} {currency} a month at \
-         most, without VAT ({gross} with the project's), while they stand",
+        "dry run: {} would be planted on Hetzner Cloud with {}\n{}\n\ntotal until teardown: at most {net} \
+         {currency} per month excluding VAT ({gross} including VAT)",
         plan.id,
         counted(told.len(), "server"),
         table(&head, rows),
     );
     if site.machine.ipv4 {
-        text.push_str(", and what their IPv4 addresses cost");
+        text.push_str(", plus the cost of the IPv4 addresses");
     }
     let elsewhere: Vec<String> = prepared.offers[1..]
         .iter()
         .map(|offer| format!("{} in {} ({})", offer.server_type, offer.location, four(&offer.monthly.net)))
         .collect();
     if !elsewhere.is_empty() {
-        text.push_str(&format!("\nwhere that is sold out: {}", elsewhere.join(", ")));
+        text.push_str(&format!("\nalternatives if sold out: {}", elsewhere.join(", ")));
     }
     if let Some(supplies) = &prepared.supplies {
         for program in supplies.all() {
-            text.push_str(&format!("\nprogram: {BIN}/{} from {}", program.shelved.file, program.from()));
+            text.push_str(&format!("\nbinary: {BIN}/{} from {}", program.shelved.file, program.from()));
         }
     }
-    text.push_str(&format!("\nlogs in: the key {}", prepared.key.name));
+    text.push_str(&format!("\nSSH key: {}", prepared.key.name));
     for note in &prepared.notes {
         text.push_str(&format!("\nnote: {note}"));
     }
     if let Some((node, user_data)) = told.first() {
-        text.push_str(&format!("\n\nuser-data of {node}, its secrets masked:\n{}", user_data.trim_end()));
+        text.push_str(&format!("\n\nuser data of {node} (secrets masked):\n{}", user_data.trim_end()));
     }
     if told.len() > 1 {
-        text.push_str("\n\nthe others are told the same but for node_id; --json shows each");
+        text.push_str("\n\nthe other nodes get the same user data except for node_id; use --json to see \
+                       each one");
     }
     text
 }
@@ -107,7 +108,7 @@ fn priced(offer: &Offer) -> Value {
         "location": offer.location,
         "hourly": price(&offer.hourly),
         "monthly": price(&offer.monthly),
-        "said_to_be_available": offer.hinted,
+        "reported_available": offer.hinted,
     })
 }
 
@@ -117,7 +118,7 @@ fn price(price: &Price) -> Value {
 
 /// Multiplies a price by `count`.
 fn total(price: &Price, count: usize) -> Price {
-    #[expect(clippy::cast_precision_loss, reason = "a number of servers")]
+    #[expect(clippy::cast_precision_loss, reason = "a server count fits in an f64")]
     let times = |text: &str| {
         text.parse::<f64>().map_or_else(|_| "?".to_owned(), |price| format!("{:.4}", price * count as f64))
     };

@@ -99,8 +99,8 @@ impl Supplies {
                         (kind, server(nats_release::DEFAULT_VERSION).await?)
                     }
                     (None, None, EngineKind::Nimsforest) => {
-                        let message = "engine.kind is nimsforest, and nothing says where it is: set engine.binary or \
-                                       engine.download_url, or give --forest-binary";
+                        let message = "engine.kind is nimsforest but no binary is configured; set \
+                                       engine.binary or engine.download_url, or pass --forest-binary";
                         return Err(Failure::new(Reason::ProgramMissing, message));
                     }
                 }
@@ -113,8 +113,8 @@ impl Supplies {
         Ok(Self { kind, agent, engine: program, witness, wanted })
     }
 
-    /// Returns the binaries for an upgrade from `before`. The given files are validated and replace their counterparts,
-    /// and the rest are unchanged.
+    /// Returns the binaries for an upgrade from `current`. The given files are validated and replace their
+    /// counterparts, and the rest are unchanged.
     ///
     /// # Errors
     /// Returns a [`Failure`] that names the binary that cannot run on the target platform.
@@ -132,8 +132,8 @@ impl Supplies {
         let kind = before.engine_kind;
         Ok(Self {
             kind,
-            agent: program("forest-agent", agent, "--agent", &before.agent)?,
-            engine: program(program_name(kind), engine, "--engine", &before.engine)?,
+            agent: program("forest-agent", agent, "--agent-binary", &before.agent)?,
+            engine: program(program_name(kind), engine, "--engine-binary", &before.engine)?,
             witness: before.witness.as_ref().map(|known| Program::known("nats-server", known)),
             wanted,
         })
@@ -154,15 +154,15 @@ impl Supplies {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 
-    /// Returns the contents of the binary `due`, downloading and validating it if necessary.
+    /// Returns the contents of the binary `artifact`, downloading and validating it if necessary.
     ///
     /// # Errors
     /// Returns a [`Failure`] if the CLI host does not have the binary or cannot download it.
     pub async fn bytes(&self, due: &Shelved, progress: &mut Progress) -> Result<Arc<Vec<u8>>, Failure> {
         let Some(program) = self.all().find(|program| program.shelved == *due) else {
             let message = format!(
-                "{} is not on the share yet, and the programs of this laptop are others: finish on the laptop that \
-                 began, or tear the forest down",
+                "{} is not on the share yet, and this machine has different binaries; rerun the command on \
+                 the machine that started it, or tear down the forest",
                 due.file
             );
             return Err(Failure::new(Reason::ProgramMissing, message));
@@ -171,7 +171,7 @@ impl Supplies {
             (Some(bytes), _) => Ok(Arc::clone(bytes)),
             (None, Source::File(path)) => read(path).map(Arc::new),
             (None, Source::Share) => {
-                let message = format!("{} went away from the share", due.file);
+                let message = format!("{} is no longer on the share", due.file);
                 Err(Failure::new(Reason::ProgramMissing, message))
             }
             (None, Source::Url(download)) => {
@@ -267,13 +267,13 @@ fn shelved(name: &str, wanted: &Wanted, sha256: Sha256) -> Shelved {
     }
 }
 
-/// Resolves an explicitly specified file. `by` is the option or key that specified it.
+/// Resolves an explicitly specified file. `option` is the option or key that specified it.
 fn named(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     let full = std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))?;
     match full.is_file() {
         true => Ok(full),
         false => {
-            let message = format!("{} is no file: {by} has to name a program", full.display());
+            let message = format!("{} is not a file; {by} must be the path of a binary", full.display());
             Err(Failure::new(Reason::ProgramMissing, message))
         }
     }
@@ -301,7 +301,7 @@ fn search(name: &str, wanted: &Wanted, env: &Environment) -> Result<PathBuf, Fai
                         _ => return Ok(path),
                     }
                 }
-                Ok(needs) => others.push(format!("{} is for {}", path.display(), needs.architecture)),
+                Ok(needs) => others.push(format!("{} is built for {}", path.display(), needs.architecture)),
                 Err(err) => others.push(format!("{} {err}", path.display())),
             }
         }
@@ -314,18 +314,19 @@ fn missing(name: &str, wanted: &Wanted, others: &[String]) -> Failure {
     let seen = if others.is_empty() { String::new() } else { format!(" ({})", others.join("; ")) };
     let way = match name {
         "nats-server" => format!(
-            "get a release (https://github.com/nats-io/nats-server/releases), put the one for {arch} into PATH as \
-             nats-server-{arch}, name it with --engine-binary, or set engine.download_url and engine.sha256"
+            "download the {arch} release (https://github.com/nats-io/nats-server/releases) and put it in \
+             PATH as nats-server-{arch}, pass its path with --engine-binary, or set engine.download_url and \
+             engine.sha256"
         ),
         _ => format!(
-            "build it (cargo build --release -p forest-agent --target {arch}-unknown-linux-gnu) and put it beside morpheus as \
-             {name}-{arch}, or name it with --agent-binary"
+            "build it (cargo build --release -p forest-agent --target {arch}-unknown-linux-gnu) and put it \
+             next to morpheus as {name}-{arch}, or pass its path with --agent-binary"
         ),
     };
     let reason = if others.is_empty() { Reason::ProgramMissing } else { Reason::ProgramArchitecture };
     Failure::new(
         reason,
-        format!("the nodes are {arch} machines, and there is no {name} for them here{seen}: {way}"),
+        format!("no {name} binary for the nodes' architecture {arch} found on this machine{seen}; {way}"),
     )
 }
 
@@ -335,7 +336,7 @@ fn check(name: &str, from: &str, bytes: &[u8], wanted: &Wanted) -> Result<(), Fa
         .map_err(|err| Failure::new(Reason::ProgramArchitecture, format!("{name}: {from} {err}")))?;
     if needs.architecture != wanted.architecture {
         let message = format!(
-            "{name}: {from} is for {}, and the nodes are {} machines; {}",
+            "{name}: {from} is built for {}, but the nodes are {} machines; {}",
             needs.architecture,
             wanted.architecture,
             Reason::ProgramArchitecture.remedy()
@@ -348,7 +349,7 @@ fn check(name: &str, from: &str, bytes: &[u8], wanted: &Wanted) -> Result<(), Fa
     match (needs.glibc, elf::glibc_of_image(&wanted.image)) {
         (Some(due), Some(there)) if due > there => {
             let message = format!(
-                "{name}: {from} needs glibc {due}, and {} has {there}; {}",
+                "{name}: {from} needs glibc {due}, but {} has {there}; {}",
                 wanted.image,
                 Reason::ProgramGlibc.remedy()
             );

@@ -70,12 +70,13 @@ impl Provider for Site {
 
     fn hint(ip: IpAddr) -> String {
         format!(
-            "; look at its console in the Hetzner Cloud Console, or: ssh root@{ip} cloud-init status --long"
+            "; check the server's console in the Hetzner Cloud Console, or run: ssh root@{ip} cloud-init \
+             status --long"
         )
     }
 
     fn rest(forest: &ForestId) -> String {
-        format!("machines that were made for {forest} go on running, and are paid for")
+        format!("the servers already created for {forest} keep running and are billed")
     }
 
     /// Returns a resume command without the binary options, because the binaries are stored on the share.
@@ -237,7 +238,8 @@ impl Provider for Site {
     async fn destroy(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
         let (api, mark) = (self.api()?, plan.mark());
         let again = |err: Failure| {
-            let next = format!("{node} has left, and its machine is still there; run it again");
+            let next = format!(
+                "{node} has left the forest, but its server was not deleted (rerun the command to retry)");
             Failure::new(err.reason, format!("{next}: {}", err.message))
         };
         let seen = Seen::look(api, &mark).await?.of(&mark);
@@ -250,7 +252,8 @@ impl Provider for Site {
         servers.filter_map(|server| host(server, has_ipv6())).for_each(|host| ssh.forget(host.ip()));
         ended.map_err(|err| {
             let next = format!(
-                "{node} is gone, and its account on the Storage Box is there still: morpheus grow {} --repair ends it",
+                "{node} was removed, but its Storage Box subaccount was not deleted (run `morpheus repair \
+                 {}` to retry)",
                 plan.id
             );
             Failure::new(err.reason, format!("{next}: {}", err.message))
@@ -265,9 +268,9 @@ impl Provider for Site {
         progress: &mut Progress,
     ) -> Result<Vec<Fate>, Failure> {
         let name = plan.id.as_str();
-        progress.at(name, "deleting machines, firewall, entries and secrets");
+        progress.at(name, "deleting servers, firewall, registry entries and secrets");
         let fates = self.fell_whole(registry, plan).await;
-        progress.end(name, if fates.is_ok() { "gone" } else { "not all is gone" });
+        progress.end(name, if fates.is_ok() { "removed" } else { "not fully removed" });
         fates
     }
 
@@ -282,8 +285,8 @@ impl Provider for Site {
             return Ok(());
         }
         let message = format!(
-            "{} is gone, and the project has things of another forest of that name, which this registry knows nothing of: \
-             {}; if they are nobody's, delete them in the Hetzner Cloud Console",
+            "{} was torn down, but the project still has resources of another forest with that name, which \
+             is not in this registry: {}; if they are unused, delete them in the Hetzner Cloud Console",
             plan.id,
             seen.names().join(", ")
         );
@@ -345,7 +348,7 @@ impl Provider for Site {
     async fn bill(&self) -> Option<Bill> {
         // The cost is optional, so do not wait long for an unresponsive API.
         let costs = tokio::time::timeout(PATIENCE, self.costs()).await.ok()?;
-        costs.inspect_err(|err| tracing::info!(%err, "it is not told what all costs")).ok()
+        costs.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
     }
 
     async fn renew_account(
@@ -370,7 +373,8 @@ impl Site {
             Ok(api) => api.servers(&plan.mark().forest_selector()).await.map_err(Failure::from),
             Err(err) => Err(err),
         };
-        listed.inspect_err(|err| tracing::info!(%err, "the provider is not asked"))
+        listed.inspect_err(|err| tracing::info!(%err,
+            "failed to list the forest's servers from the Hetzner API"))
     }
 }
 
@@ -378,9 +382,9 @@ impl Site {
 /// no server.
 fn missing(node: &NodeId, host: Option<Option<Host>>) -> Absent {
     let error = match host {
-        Some(None) => "it has no machine: morpheus grow FOREST --repair makes one".to_owned(),
-        Some(Some(host)) => format!("its machine at {} has not registered itself yet", host.ip()),
-        None => "it has not registered itself yet".to_owned(),
+        Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
+        Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
+        None => "the node has not registered itself yet".to_owned(),
     };
     Absent { node_id: node.to_string(), error }
 }

@@ -130,8 +130,8 @@ impl Raising<'_> {
         };
         let Err(err) = deleted else { return failure };
         let message = format!(
-            "{}; what was made for it could not be deleted: {}; delete what bears the label planting={} in the Hetzner \
-             console",
+            "{}; failed to delete the resources created for it: {}; delete the resources labelled \
+             instance={} in the Hetzner console",
             failure.message, err.message, mark.planting
         );
         Failure::new(failure.reason, message)
@@ -248,7 +248,7 @@ impl Raising<'_> {
     fn say(&self, step: &Step, progress: &mut Progress) {
         if let Step::Server { node, offer, .. } = step {
             let Offer { server_type, location, .. } = &self.offers[*offer];
-            progress.at(node.as_str(), &format!("a {server_type} in {location} is being made"));
+            progress.at(node.as_str(), &format!("creating a {server_type} server in {location}"));
         }
     }
 }
@@ -264,18 +264,18 @@ fn unwanted(mark: &Mark, standing: &Standing) -> Failure {
     let what = match standing {
         Standing::Without(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
-            format!("{} of forest {forest} was taken out", names.join(", "))
+            format!("another command removed {} from forest {forest}", names.join(", "))
         }
-        _ => format!("forest {forest} was torn down"),
+        _ => format!("another command tore down forest {forest}"),
     };
     let message =
-        format!("{what} by another command while its machines were being made; {}", reason.remedy());
+        format!("{what} while servers were being created; {}", reason.remedy());
     Failure::new(reason, message)
 }
 
 pub(super) fn late(mark: &Mark, limit: Duration) -> Failure {
     let seconds = counted(usize::try_from(limit.as_secs()).unwrap_or(usize::MAX), "second");
     let message =
-        format!("forest {} is not done after {seconds}; {}", mark.forest, Reason::HetznerSlow.remedy());
+        format!("Hetzner operations for forest {} timed out after {seconds}; {}", mark.forest, Reason::HetznerSlow.remedy());
     Failure::new(Reason::HetznerSlow, message)
 }

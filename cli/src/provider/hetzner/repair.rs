@@ -78,8 +78,9 @@ impl Site {
         misfits.entries.retain(|node| !living.iter().any(|name| name == node.as_str()));
         if !misfits.machines.is_empty() {
             let names: Vec<&str> = misfits.machines.iter().map(|(_, name)| name.as_str()).collect();
-            let (count, names) = (counted(names.len(), "machine"), names.join(", "));
-            let what = format!("{count} of no node of {forest}, {names}, will be deleted with its data");
+            let (count, names) = (counted(names.len(), "server"), names.join(", "));
+            let what = format!(
+                "{count} not belonging to any node of {forest} will be deleted, including all data: {names}");
             ui.confirm(&what, forest.as_str())?;
             let machines: Vec<u64> = misfits.machines.iter().map(|(id, _)| *id).collect();
             discard(api, &machines, limit).await?;
@@ -132,8 +133,8 @@ impl Site {
         let names: Vec<String> = living.map(|target| target.node.to_string()).collect();
         for name in &names {
             ui.tell(&format!(
-                "note: {name} answers, though the registry has no such member of {forest}: its machine is left alone; \
-                 morpheus shrink {forest} {name} deletes it"
+                "note: {name} responds but is not a member of {forest} in the registry, so its server is \
+                 kept; to delete it, run: morpheus shrink {forest} {name}"
             ));
         }
         names
@@ -187,7 +188,7 @@ mod tests {
     }
 
     fn server(id: u64, name: &str, planting: &str) -> Server {
-        let labels = json!({"managed-by": "morpheus", "forest": "grove", "planting": planting, "node": name});
+        let labels = json!({"managed-by": "morpheus", "forest": "grove", "instance": planting, "node": name});
         serde_json::from_value(json!({"id": id, "name": name, "status": "running", "labels": labels}))
             .unwrap()
     }
@@ -205,11 +206,13 @@ mod tests {
     fn member_without_a_server_is_lost_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
         let (registry, plan) = planted(&here());
-        assert_eq!(find(&registry, &one, &one), Misfits::default(), "it is being made");
+        assert_eq!(find(&registry, &one, &one), Misfits::default(),
+            "a server that is being created is not missing");
         let settled = settle::<Option<Programs>>(&registry, &grove(), &plan.members, NOW).unwrap();
         assert_eq!(find(&settled, &one, &one).lost, nodes(&["grove-node-2"]));
         let both = [one[0].clone(), server(2, "grove-node-2", "p1")];
-        assert_eq!(find(&settled, &one, &both), Misfits::default(), "it came meanwhile");
+        assert_eq!(find(&settled, &one, &both), Misfits::default(),
+            "a server that appears in the second listing is not missing");
         assert_eq!(find(&planted(&gone()).0, &one, &one).lost, nodes(&["grove-node-2"]));
         let (renewed, plan, lost) =
             renew::<Option<Programs>>(&settled, &grove(), &nodes(&["grove-node-2", "x"]), &here()).unwrap();
@@ -233,9 +236,11 @@ mod tests {
         let misfits = find(&registry, &all, &all);
         assert_eq!(misfits.machines, [(9, "grove-node-9".to_owned())]);
         assert_eq!((misfits.entries.clone(), misfits.lost), (nodes(&["grove-node-9"]), vec![]));
-        assert_eq!(find(&registry, &all[..2], &all).machines, [], "it was made after the registry was read");
+        assert_eq!(find(&registry, &all[..2], &all).machines, [],
+            "a server created after the registry was read is not an orphan");
         let left = drop_entries(&registry, &grove(), &misfits.entries, NOW).unwrap();
         assert_eq!(left.entries(&grove()).len(), 1);
-        assert!(left.tombstone(&grove(), &misfits.entries[0]).is_some(), "it does not register again");
+        assert!(left.tombstone(&grove(), &misfits.entries[0]).is_some(),
+            "a tombstone must prevent the node from registering again");
     }
 }

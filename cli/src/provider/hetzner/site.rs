@@ -62,8 +62,8 @@ impl Site {
         let machine = machine(&path, env)?;
         let Some((place, login, share)) = storage(&path, env)? else {
             let message = format!(
-                "{}: forests in the cloud need a share which laptop and nodes both reach: set registry.type to \
-                 storagebox, and url, username and password",
+                "{}: cloud forests need a share that both the CLI and the nodes can reach; set \
+                 registry.type to storagebox, with url, username and password",
                 path.display()
             );
             return Err(Failure::new(Reason::ConfigInvalid, message));
@@ -151,7 +151,8 @@ impl Site {
 
     fn remove(&self, path: &str) {
         match self.door.remove(path) {
-            Err(err) if err.kind != Kind::NotFound => tracing::warn!(%err, "a file stays on the share"),
+            Err(err) if err.kind != Kind::NotFound => tracing::warn!(%err,
+                "failed to delete a file from the share"),
             _ => {}
         }
     }

@@ -65,7 +65,7 @@ impl Ssh {
         Ok(Self { program, key: private_key(machine), known_hosts, hidden: env.own_names() })
     }
 
-    /// Returns an ssh command that runs `words` on `host`. `more` holds additional ssh options.
+    /// Returns an ssh command that runs `remote_args` on `host`. `extra_options` holds additional ssh options.
     pub fn command(&self, host: Host, more: &[&str], words: &[&str]) -> Command {
         tracing::debug!("ssh {}: {}", host.ip(), words.join(" "));
         let mut command = Command::new(&self.program);
@@ -76,7 +76,7 @@ impl Ssh {
         command
     }
 
-    /// Returns the ssh arguments that run `words` on `host`. `more` holds additional ssh options.
+    /// Returns the ssh arguments that run `remote_args` on `host`. `extra_options` holds additional ssh options.
     pub fn arguments(&self, host: Host, more: &[&str], words: &[&str]) -> Vec<String> {
         let known_hosts = format!("UserKnownHostsFile={}", quoted(&self.known_hosts));
         // A remote command must not open the user's configured port forwards. A tunnel has no remote command and needs
@@ -124,7 +124,7 @@ pub fn forget(mark: &Mark, env: &Environment) {
 fn known_hosts_dir(env: &Environment) -> Result<PathBuf, Failure> {
     let state = env.xdg("XDG_STATE_HOME", ".local/state");
     state.map(|state| state.join("morpheus/known_hosts")).ok_or_else(|| {
-        Failure::new(Reason::LocalState, "neither HOME nor XDG_STATE_HOME is set: set one of them")
+        Failure::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
     })
 }
 
@@ -225,7 +225,7 @@ mod tests {
         let mut command = ssh.command(host, &["-G", "-F", &config], &[]);
         let hidden =
             command.as_std().get_envs().any(|(name, value)| name == "HCLOUD_TOKEN" && value.is_none());
-        assert!(hidden, "SendEnv would send it");
+        assert!(hidden, "the token must be removed from the environment, or SendEnv could forward it");
         let output = command.output().await.unwrap();
         let said = String::from_utf8(output.stdout).unwrap();
         for name in lent {

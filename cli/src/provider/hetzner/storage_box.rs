@@ -35,7 +35,7 @@ enum Next {
     Order { kind: String, price: String },
     /// Wait, because the box is still being created or has no host name yet.
     Wait(u64),
-    /// Enable the required access settings. `asks` holds the confirmation prompt for a box that morpheus did not
+    /// Enable the required access settings. `prompt` holds the confirmation prompt for a box that morpheus did not
     /// create.
     Open { id: u64, asks: Option<String> },
     /// Enable deletion protection.
@@ -65,7 +65,7 @@ fn next(
     Ok(match (&found.username, &found.server) {
         (None, _) | (_, None) => Next::Wait(found.id),
         _ if !missing.is_empty() => {
-            let question = format!("switch on {} of the Storage Box {}?", missing.join(", "), found.name);
+            let question = format!("enable {} on the Storage Box {}?", missing.join(", "), found.name);
             Next::Open { id: found.id, asks: (!is_ours(found)).then_some(question) }
         }
         _ if is_ours(found) && !found.protection.delete => Next::Protect(found.id),
@@ -83,24 +83,24 @@ fn cheapest(types: &[BoxType], location: &str, currency: &str, now: Timestamp) -
     let best = priced.min_by(|(one, _), (other, _)| one.total_cmp(other));
     let (price, kind) = best.ok_or_else(|| {
         let message =
-            format!("no Storage Box is to be had in {location}: choose another place with --location");
+            format!("no Storage Box type is available in {location}; choose another location with --location");
         Failure::new(Reason::ConfigInvalid, message)
     })?;
     let size = kind.size >> 40;
     Ok(Next::Order {
         kind: kind.name.clone(),
-        price: format!("{} ({size} TB) in {location}, {price:.2} {currency} a month without tax", kind.name),
+        price: format!("{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT", kind.name),
     })
 }
 
 fn unknown(name: &str, boxes: &[StorageBox]) -> Failure {
     let known: Vec<&str> = boxes.iter().map(|found| found.name.as_str()).collect();
     let known = if known.is_empty() { "the project has none".to_owned() } else { known.join(", ") };
-    Failure::new(Reason::Usage, format!("no Storage Box {}; known: {known}", name.escape_default()))
+    Failure::new(Reason::Usage, format!("no Storage Box named {}; known: {known}", name.escape_default()))
 }
 
-/// Returns a usable box, ordering or configuring it as needed. `keep` is called before an order. The main account's
-/// password is discarded, because the token's owner can reset it in the Hetzner console.
+/// Returns a usable box, ordering or configuring it as needed. `before_order` is called before an order. The main
+/// account's password is discarded, because the token's owner can reset it in the Hetzner console.
 ///
 /// # Errors
 /// Returns a [`Failure`] if a request fails or the operator declines.
@@ -116,23 +116,23 @@ pub async fn ready(
         let (boxes, types) = futures::try_join!(api.boxes(), api.types())?;
         match next(&wish, &boxes, &types, currency, Timestamp::now())? {
             Next::Order { kind, price } => {
-                ui.confirm(&format!("a Storage Box is ordered: {price}, until you delete it"), "order")?;
+                ui.confirm(&format!("this orders a Storage Box, billed until you delete it: {price}"), "order")?;
                 keep()?;
-                progress.at(NAME, "the Storage Box is ordered");
+                progress.at(NAME, "ordering the Storage Box");
                 let labels = [(MANAGED.0.to_owned(), MANAGED.1.to_owned())].into();
                 let (location, password) = (wish.location.to_owned(), new_password());
                 let new = NewBox { name: NAME.to_owned(), kind, location, password, labels };
                 ended(api, api.order(&new).await?).await?;
             }
             Next::Wait(_) => {
-                progress.at(NAME, "the Storage Box is being made");
+                progress.at(NAME, "waiting for the Storage Box to be created");
                 tokio::time::sleep(api.pause()).await;
             }
             Next::Open { id, asks } => {
                 if let Some(question) = asks {
                     ui.confirm(&question, "yes")?;
                 }
-                progress.at(NAME, "its doors are opened");
+                progress.at(NAME, "enabling WebDAV, SMB and external reachability");
                 ended(api, api.open(id).await?).await?;
             }
             Next::Protect(id) => ended(api, api.protect(id).await?).await?,
@@ -144,7 +144,7 @@ pub async fn ready(
     }
 }
 
-/// Returns the required access settings that are disabled on the account `username` or on its box. With `opens`,
+/// Returns the required access settings that are disabled on the account `username` or on its box. With `fix`,
 /// enables them and returns an empty list. Returns `None` if the project has no such box.
 pub async fn shut_doors(
     api: &Storage,
@@ -228,7 +228,7 @@ mod tests {
     fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
         let persons = found(&json!({}));
         let Next::Order { kind, price } = decide(&wish(None), &[persons]).unwrap() else { panic!() };
-        assert_eq!((kind.as_str(), price.contains("3.20 EUR a month")), ("bx11", true), "{price}");
+        assert_eq!((kind.as_str(), price.contains("3.20 EUR per month")), ("bx11", true), "{price}");
         let ours = json!({"managed-by": "morpheus"});
         let coming = found(&json!({"labels": ours, "server": null}));
         assert_eq!(decide(&wish(None), &[coming]).unwrap(), Next::Wait(7));

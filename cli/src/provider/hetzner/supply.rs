@@ -44,12 +44,12 @@ impl Site {
     /// Validates the given files as replacements for the nodes' current binaries.
     pub(super) fn newer_programs(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
         let before = plan.programs.as_ref().ok_or_else(|| {
-            let message = format!("what the nodes of {} run is not recorded", plan.id);
+            let message = format!("the registry does not record which binaries the nodes of {} run", plan.id);
             Failure::new(Reason::NotSupported, message)
         })?;
         let architecture = Architecture::of_name(&before.architecture).ok_or_else(|| {
             let kind = plain::line(&before.architecture);
-            let message = format!("{}: its machines are of an unknown kind, {kind}", plan.id);
+            let message = format!("forest {} has an unsupported architecture in its registry record: {kind}", plan.id);
             Failure::new(Reason::ProgramArchitecture, message)
         })?;
         let wanted = Wanted { architecture, image: self.machine.image.clone() };
@@ -68,9 +68,9 @@ impl Site {
                 return Ok(known);
             }
             let message = format!(
-                "this laptop did not say what the engines of {forest} are given, and every node can write what the registry \
-                 says of it: go on from the laptop that planted it, or, while it is being planted, name it again (--env, \
-                 --env-file, --file)"
+                "cannot verify the engine launch options of {forest}: this machine did not set them, and \
+                 any node can modify the registry; run the command on the machine that planted the forest \
+                 or, if the plant is unfinished, pass the options again (--env, --env-file, --file)"
             );
             return Err(Failure::new(Reason::ProgramMissing, message));
         }
@@ -93,7 +93,8 @@ impl Site {
             // Another CLI host may have recorded different binaries since the preflight checks.
             if plan.programs.is_some() && plan.programs != prepared.said {
                 let message = format!(
-                    "the registry says since a moment that {forest} runs other programs: run it again"
+                    "another command has just changed the binaries of {forest} in the registry; rerun this \
+                     command"
                 );
                 return Err(Failure::new(Reason::Busy, message));
             }
@@ -117,14 +118,14 @@ impl Site {
                 continue;
             }
             let Some(supplies) = supplies else {
-                let message = format!("{} went away just now; run it again", self.shelf.url(&path));
+                let message = format!("{} was just deleted from the share; rerun the command", self.shelf.url(&path));
                 return Err(Failure::new(Reason::UploadFailed, message));
             };
             let bytes = supplies.bytes(program, progress).await?;
             let (what, length) = (format!("uploading {}", program.file), bytes.len() as u64);
             progress.part(&what, 0, length);
             self.shelf.put(BIN, &program.file, &bytes, |sent| progress.part(&what, sent, length)).await?;
-            progress.end(&what, &format!("{} on the share", size::human(length)));
+            progress.end(&what, &format!("{} uploaded to the share", size::human(length)));
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub struct Telling<'a> {
 
 impl Telling<'_> {
     /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
-    /// `place`. The result contains the share's password.
+    /// `location`. The result contains the share's password.
     ///
     /// # Errors
     /// Returns a [`Failure`] if a value is not valid in user data.
@@ -82,6 +82,7 @@ fn download(url: Url, program: &Shelved) -> Result<Download, Failure> {
 
 fn refused(why: &str) -> Failure {
     let message =
-        format!("there is no user-data for the nodes: {why}; look at `registry` in the configuration");
+        format!("failed to render the nodes' user data: {why}; check the `registry` section of the \
+                 configuration");
     Failure::new(Reason::ConfigInvalid, message)
 }

@@ -47,19 +47,19 @@ fn each(
     Ok(Programs { agent: change(&programs.agent)?, binary, ..programs.clone() })
 }
 
-/// Returns `programs` with the paths that the copies will have, without copying anything.
+/// Returns `binaries` with the paths that the copies will have, without copying anything.
 pub fn planned(layout: &Layout, forest: &ForestId, programs: &Programs) -> Result<Programs, Failure> {
     each(programs, |source| place(layout, forest, source))
 }
 
-/// Copies the binaries that the forest does not have yet, and returns `programs` with the paths of the copies.
+/// Copies the binaries that the forest does not have yet, and returns `binaries` with the paths of the copies.
 pub fn make(layout: &Layout, forest: &ForestId, programs: &Programs) -> Result<Programs, Failure> {
     each(programs, |source| {
         let place = place(layout, forest, source)?;
         if !place.exists() {
             files::make_dir(place.parent().unwrap_or(Path::new("/")))?;
             copy(layout, source, &place).map_err(|err| {
-                let message = format!("cannot copy {} to {}: {err}", source.display(), place.display());
+                let message = format!("failed to copy {} to {}: {err}", source.display(), place.display());
                 Failure::new(Reason::LocalState, message)
             })?;
         }
@@ -105,7 +105,7 @@ pub fn sweep(layout: &Layout, forest: &ForestId, programs: &Programs) {
         if !runs(&dir)
             && let Err(err) = files::remove_dir(&dir)
         {
-            tracing::warn!(%err, "a program stays that no node runs");
+            tracing::warn!(%err, "failed to remove an unused binary");
         }
     }
 }
@@ -124,7 +124,8 @@ pub async fn mended(
         Some(path) => given(path, option),
         None => {
             let message = format!(
-                "{} is gone, which forest {forest} runs: morpheus grow {forest} --repair {option} FILE gives it another",
+                "binary {} of forest {forest} is missing; to replace it, run: morpheus repair {forest} \
+                 {option} FILE",
                 lost.display()
             );
             Err(Failure::new(Reason::ProgramMissing, message))
@@ -157,14 +158,15 @@ pub async fn mended(
 pub async fn are_themselves(programs: &Programs) -> Result<(), Failure> {
     if !agent::is_agent(&programs.agent).await {
         let message =
-            format!("{0} is no forest-agent: `{0} --version` does not say so", programs.agent.display());
+            format!("{0} is not a forest-agent binary: `{0} --version` did not print a forest-agent version", programs.agent.display());
         return Err(Failure::new(Reason::AgentStart, message));
     }
     match (&programs.binary, &programs.download, programs.engine) {
         (Some(binary), None, EngineKind::NatsServer) => {
             let Some(version) = engines::version(binary).await else {
                 let message = format!(
-                    "{0} is no nats-server for this machine: `{0} --version` tells no version of one",
+                    "{0} is not a nats-server binary for this machine: `{0} --version` did not print a \
+                     nats-server version",
                     binary.display()
                 );
                 return Err(Failure::new(Reason::EngineNotExecutable, message));
@@ -209,7 +211,7 @@ mod tests {
         std::fs::write(&build, "first").unwrap();
         let first = make(&layout, &grove, &programs(&build)).unwrap();
         assert_eq!(first, planned(&layout, &grove, &programs(&build)).unwrap());
-        assert_eq!(make(&layout, &grove, &first).unwrap(), first, "it is its own copy");
+        assert_eq!(make(&layout, &grove, &first).unwrap(), first, "a cached binary must not be copied again");
         let shared = make(&layout, &elm, &programs(&build)).unwrap();
         let inode = |path: &Path| path.metadata().unwrap().ino();
         assert_eq!(inode(&first.agent), inode(&shared.agent));
@@ -237,9 +239,9 @@ mod tests {
         assert_eq!(mended(&grove, &gone, &named).await.unwrap().unwrap().agent, agent);
         let other = args::Programs { agent_binary: Some("/bin/true".into()), ..args::Programs::default() };
         let refused = mended(&grove, &gone, &other).await.unwrap_err();
-        assert!(refused.message.starts_with("/bin/true is no forest-agent"), "{refused}");
+        assert!(refused.message.starts_with("/bin/true is not a forest-agent binary"), "{refused}");
         let lost = mended(&grove, &gone, &args::Programs::default()).await.unwrap_err();
-        assert!(lost.message.contains("grow grove --repair --agent-binary FILE"), "{lost}");
+        assert!(lost.message.contains("repair grove --agent-binary FILE"), "{lost}");
         let other = Programs { binary: Some("/bin/true".into()), ..here };
         assert_eq!(are_themselves(&other).await.unwrap_err().reason, Reason::EngineNotExecutable);
     }

@@ -43,12 +43,12 @@ async fn end_all(find: impl Fn() -> Vec<Process>, grace: Duration, node: &NodeId
     }
     match find().first() {
         None => Ok(()),
-        Some(process) => Err(still_running(process, node, "comes back again and again")),
+        Some(process) => Err(still_running(process, node, "keeps restarting after being stopped")),
     }
 }
 
 async fn end_one(process: &Process, grace: Duration, node: &NodeId) -> Result<(), Failure> {
-    let refused = |err: std::io::Error| still_running(process, node, &format!("cannot be ended: {err}"));
+    let refused = |err: std::io::Error| still_running(process, node, &format!("could not be signalled: {err}"));
     process.term().map_err(refused)?;
     if process.gone_within(grace).await {
         return Ok(());
@@ -57,7 +57,7 @@ async fn end_one(process: &Process, grace: Duration, node: &NodeId) -> Result<()
     if process.gone_within(KILL_GRACE).await {
         return Ok(());
     }
-    Err(still_running(process, node, "does not end, though it was killed"))
+    Err(still_running(process, node, "is still running after SIGKILL"))
 }
 
 fn still_running(process: &Process, node: &NodeId, why: &str) -> Failure {

@@ -22,14 +22,14 @@ const NOT_INHERITED: [&str; 4] = ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_U
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH: &str = "detach";
 
-/// Atomically points the node's agent symlink at `program`.
+/// Atomically points the node's agent symlink at `binary`.
 pub fn link(program: &Path, node: &NodeDir) -> Result<(), Failure> {
     let link = node.agent();
     if std::fs::read_link(&link).is_ok_and(|found| found == program) {
         return Ok(());
     }
     let new = link.with_extension("new");
-    let failed = |err: std::io::Error| Failure::state("make", &link, &err);
+    let failed = |err: std::io::Error| Failure::state("create", &link, &err);
     match std::fs::remove_file(&new) {
         Err(err) if err.kind() != std::io::ErrorKind::NotFound => return Err(failed(err)),
         _ => {}
@@ -50,7 +50,7 @@ pub fn start(programs: &Programs, gifts: &Gifts, node: &NodeDir) -> Result<Child
     let log = log.map_err(|err| Failure::state("open", &path, &err))?;
     let copy = log.try_clone().map_err(|err| Failure::state("open", &path, &err))?;
     let failed =
-        |err| Failure::new(Reason::AgentStart, format!("cannot start {}: {err}", programs.agent.display()));
+        |err| Failure::new(Reason::AgentStart, format!("failed to start {}: {err}", programs.agent.display()));
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
     // Variables intended for the engines must not leak into the agent's environment.
     for name in NOT_INHERITED.into_iter().chain(gifts.secrets.iter().map(String::as_str)) {
@@ -77,11 +77,11 @@ pub fn detached(words: &[OsString]) -> Option<ExitCode> {
     }
 }
 
-/// Starts a new session and executes `program`. Returns 127 on failure, as a shell does.
+/// Starts a new session and executes `binary`. Returns 127 on failure, as a shell does.
 fn become_program(program: &OsStr, arguments: &[OsString]) -> ExitCode {
     // This fails only for a process group leader, which is already outside its parent's group.
     let _ = rustix::process::setsid();
     let err = Command::new(program).args(arguments).exec();
-    let _ = writeln!(std::io::stderr(), "cannot execute {}: {err}", program.to_string_lossy());
+    let _ = writeln!(std::io::stderr(), "failed to execute {}: {err}", program.to_string_lossy());
     ExitCode::from(127)
 }

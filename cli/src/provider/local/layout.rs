@@ -56,12 +56,12 @@ impl Layout {
 
     /// Returns the directory of the forest's binaries. Its name is not a valid node ID.
     pub fn programs(&self, forest: &ForestId) -> PathBuf {
-        self.forest(forest).join(".programs")
+        self.forest(forest).join(".binaries")
     }
 
     /// Returns the directory of the files for the forest's engines. Its name is not a valid node ID.
     pub fn gifts(&self, forest: &ForestId) -> PathBuf {
-        self.forest(forest).join(".gifts")
+        self.forest(forest).join(".engine-files")
     }
 
     /// Returns a node's directory.

@@ -20,7 +20,8 @@ pub fn acquire(layout: &Layout, forest: &ForestId) -> Result<InstanceLock, Failu
             Ok(_) => {}
             Err(InstanceError::Held { pid, .. }) => {
                 let who = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
-                let message = format!("another morpheus{who} is at work on forest {forest}: wait for it");
+                let message = format!(
+                    "another morpheus command{who} is working on forest {forest}; wait for it to finish");
                 return Err(Failure::new(Reason::Busy, message));
             }
             Err(err) => return Err(Failure::new(Reason::LocalState, chain(&err))),

@@ -63,7 +63,7 @@ impl Local {
     /// created.
     pub fn open(env: &Environment) -> Result<Self, Failure> {
         if !cfg!(target_os = "linux") {
-            let message = "local forests need Linux: its loopback has an address for every node";
+            let message = "local forests require Linux, because each node needs its own loopback address";
             return Err(Failure::new(Reason::NotSupported, message));
         }
         let layout = layout(env)?;
@@ -107,8 +107,9 @@ impl Local {
             return Ok(());
         }
         let message = format!(
-            "nodes of a forest {forest} run here, and the registry has lost it: {}; their agents put it back within \
-             seconds: look with `morpheus status {forest}`, or choose another --name",
+            "forest {forest} is missing from the registry but has nodes running on this machine: {}; their \
+             agents restore the record within seconds, so check with `morpheus status {forest}`, or choose \
+             another --name",
             nodes.join(", ")
         );
         Err(Failure::new(Reason::NameTaken, message))
@@ -120,7 +121,8 @@ impl Local {
         let taken: BTreeSet<Network> =
             Plan::all(registry).filter_map(|plan| plan.network).chain(ports::busy()).collect();
         Network::choose(names::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
-            Failure::new(Reason::NotSupported, "every network of the loopback is taken: tear a forest down")
+            Failure::new(Reason::NotSupported,
+                "no free loopback network is left; tear down a local forest first")
         })
     }
 
@@ -160,7 +162,8 @@ impl Local {
     async fn replace_agent(&self, plan: &Plan, node: &NodeId, dir: &NodeDir) -> Result<(), Failure> {
         let programs = &plan.programs;
         let refused =
-            |err: std::io::Error| Failure::new(Reason::AgentStart, format!("the agent of {node}: {err}"));
+            |err: std::io::Error| Failure::new(Reason::AgentStart, format!(
+                "failed to signal the agent of {node}: {err}"));
         let running = process::agents(dir);
         launch::link(&programs.agent, dir)?;
         let asked = Instant::now();
@@ -177,7 +180,8 @@ impl Local {
         while !self.has_come(programs, &target, dir, asked).await {
             if asked.elapsed() >= AGENT {
                 let message = format!(
-                    "the agent of {node} does not go on as {} in time; the one of before may say why: {}",
+                    "timed out waiting for the agent of {node} to restart as {}; see its log for the cause: \
+                     {}",
                     programs.agent.display(),
                     dir.agent_log().display()
                 );
@@ -188,8 +192,8 @@ impl Local {
         Ok(())
     }
 
-    /// Returns whether the agent runs the planned binary and has started since `asked`. If the binary is unchanged,
-    /// only the uptime distinguishes it from the old agent, which has the old configuration.
+    /// Returns whether the agent runs the planned binary and has started since `requested_at`. If the binary is
+    /// unchanged, only the uptime distinguishes it from the old agent, which has the old configuration.
     async fn has_come(&self, programs: &Programs, target: &Target, dir: &NodeDir, asked: Instant) -> bool {
         let executes = process::agents(dir).first().is_some_and(|agent| agent.executes(&programs.agent));
         let health = self.http.health(target).await;
@@ -226,7 +230,7 @@ pub fn store(layout: &Layout) -> Result<Store, Failure> {
 /// Returns a [`Failure`] if no home directory is known.
 pub fn layout(env: &Environment) -> Result<Layout, Failure> {
     let state = env.xdg("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
-        Failure::new(Reason::LocalState, "neither HOME nor XDG_STATE_HOME is set: set one of them")
+        Failure::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
     })?;
     Ok(Layout::new(state.join("morpheus/local")))
 }

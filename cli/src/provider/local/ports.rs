@@ -48,15 +48,16 @@ fn bind(address: SocketAddr) -> Result<(), Failure> {
     let message = if err.kind() == ErrorKind::AddrInUse {
         let service = match port {
             4222 => {
-                ", such as the service of a nats-server package (sudo systemctl disable --now nats-server)"
+                ", possibly the nats-server system service (sudo systemctl disable --now nats-server)"
             }
             _ => "",
         };
         format!(
-            "{address} is taken by another program{service}: `ss -ltnp sport = :{port}` names it; stop it"
+            "{address} is in use by another process{service}; find it with `ss -ltnp sport = :{port}` and \
+             stop it"
         )
     } else {
-        format!("cannot listen at {address}: {err}; is the loopback interface up?")
+        format!("failed to listen on {address}: {err}; check that the loopback interface is up")
     };
     Err(Failure::new(Reason::PortTaken, message))
 }
@@ -100,7 +101,7 @@ mod tests {
         assert!(busy().contains(&"127.231.77".parse().unwrap()));
         let err = check(ip, false).unwrap_err();
         assert!(
-            err.reason == Reason::PortTaken && err.message.starts_with("127.231.77.1:8223 is taken"),
+            err.reason == Reason::PortTaken && err.message.starts_with("127.231.77.1:8223 is in use"),
             "{err}"
         );
     }

@@ -86,7 +86,7 @@ fn command_line(pid: i32) -> Vec<u8> {
     after_exec(|| read(pid, "cmdline"), || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok())
 }
 
-#[expect(clippy::disallowed_methods, reason = "polling a condition, with a bound")]
+#[expect(clippy::disallowed_methods, reason = "polls a condition a limited number of times")]
 fn after_exec(mut look: impl FnMut() -> Vec<u8>, executes: impl Fn() -> bool) -> Vec<u8> {
     for _ in 0..EXEC_LOOKS {
         let arguments = look();
@@ -159,7 +159,7 @@ impl Process {
         poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Waits up to `limit` for the process to exit, and returns whether it did.
+    /// Waits up to `timeout` for the process to exit, and returns whether it did.
     pub async fn gone_within(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         while !self.is_gone() {
@@ -226,7 +226,7 @@ mod tests {
             found[0].term().unwrap();
             assert!(found[0].gone_within(Duration::from_secs(60)).await);
         }
-        assert!(all(&ten).iter().all(Vec::is_empty), "a zombie is no process of a node");
+        assert!(all(&ten).iter().all(Vec::is_empty), "a zombie must not count as a process of the node");
         other.kill().unwrap();
         for process in [&mut agent, &mut child, &mut command, &mut other] {
             process.wait().unwrap();

@@ -16,8 +16,9 @@ use crate::forest::{engines, record};
 use crate::nats_release;
 
 /// Error message that explains why a host can run only one NimsForest node.
-pub const ONE_NIMSFOREST: &str = "NimsForest runs as one local node only, for its monitoring port 8222 is the \
-                                  machine's: plant `small`, or take nats-server with --engine-binary";
+pub const ONE_NIMSFOREST: &str =
+    "a local NimsForest forest can have only one node, because NimsForest binds monitoring port 8222 on all \
+     addresses; plant `small`, or use nats-server with --engine-binary";
 
 /// The binaries that a local forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +81,8 @@ async fn configured(
         }
         (None, None, EngineKind::Nimsforest) => Err(Failure::new(
             Reason::ProgramMissing,
-            "engine.kind is nimsforest, and nothing says where it is: set engine.binary, or give --forest-binary",
+            "engine.kind is nimsforest but no binary is configured; set engine.binary or pass \
+             --forest-binary",
         )),
     }
 }
@@ -101,7 +103,7 @@ async fn find_or_download_server(
             Some(Ok(())) | None => return Ok(Some(path)),
         }
     }
-    not_found.message.push_str(". Put a current release in PATH, or name it with --engine-binary");
+    not_found.message.push_str(". Put a current release in PATH, or pass its path with --engine-binary");
     match downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await? {
         ObtainedServer::Cached(path) => Ok(Some(path)),
         ObtainedServer::Planned(_) => Ok(None),
@@ -117,19 +119,20 @@ fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
     found.ok_or_else(|| {
         Failure::new(
             Reason::ProgramMissing,
-            "forest-agent is neither beside morpheus nor in PATH: put it there, or name its file with --agent-binary",
+            "forest-agent was not found next to morpheus or in PATH; install it there, or pass its path \
+             with --agent-binary",
         )
     })
 }
 
-/// Resolves an explicitly specified executable. `by` is the option or key that specified it.
+/// Resolves an explicitly specified executable. `option` is the option or key that specified it.
 pub fn given(path: &Path, by: &str) -> Result<PathBuf, Failure> {
     let full = std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))?;
     if is_executable(&full) {
         return Ok(full);
     }
     let what = if full.exists() { "is not executable" } else { "does not exist" };
-    let message = format!("{} {what}: {by} has to name a program", full.display());
+    let message = format!("{} {what}; {by} must be the path of an executable", full.display());
     Err(Failure::new(Reason::ProgramMissing, message))
 }
 

@@ -79,7 +79,7 @@ impl Provider for Local {
     }
 
     fn rest(forest: &ForestId) -> String {
-        format!("what was started of forest {forest} goes on by itself")
+        format!("the nodes already started for forest {forest} keep running")
     }
 
     /// Returns the command as typed, because it may specify binaries by path.
@@ -253,9 +253,9 @@ impl Provider for Local {
         let mut progress = ui.progress();
         let lacks = |node: &&NodeId| mended.is_some() || !self.layout.node(forest, node).agent().exists();
         for node in living.iter().filter(lacks) {
-            progress.at(node.as_str(), "is given its programs again");
+            progress.at(node.as_str(), "restoring binaries");
             self.equip(&plan, node).await?;
-            progress.end(node.as_str(), "has its programs again");
+            progress.end(node.as_str(), "binaries restored");
         }
         Ok(dead)
     }
@@ -282,7 +282,7 @@ impl Provider for Local {
         let ends = join_all(nodes.iter().map(|(node, _)| self.end(forest, node))).await;
         let fates: Vec<Fate> = nodes.into_iter().zip(ends).map(|((node, ip), end)| (node, ip, end)).collect();
         for (node, _, end) in &fates {
-            progress.end(node.as_str(), if end.is_ok() { "gone" } else { "still there" });
+            progress.end(node.as_str(), if end.is_ok() { "removed" } else { "not removed" });
         }
         if fates.iter().all(|(_, _, end)| end.is_ok()) {
             files::remove_dir(&self.layout.forest(forest))?;
@@ -313,22 +313,22 @@ impl Provider for Local {
                 Ok(record::endow::<Programs>(registry, forest, &plan.gifts, Timestamp::now()))
             })?;
             for node in plan.members.iter().filter(|node| self.runs(forest, node)) {
-                progress.at(node.as_str(), "is told of new variables");
+                progress.at(node.as_str(), "adding environment variables");
                 self.equip(&plan, node).await?;
-                progress.end(node.as_str(), "knows of new variables");
+                progress.end(node.as_str(), "environment variables added");
             }
         }
-        let taken = if is_known { "takes changed ones" } else { "takes it" };
+        let taken = if is_known { "the changed values" } else { "the new variables" };
         let first = plan.members.first().map(|node| self.layout.node(forest, node));
         let way = first.map_or_else(String::new, |node| {
             format!(": {} restart --config {}", node.agent().display(), node.config().display())
         });
-        Ok(format!("an engine {taken} over when it is restarted{way}"))
+        Ok(format!("restart each engine to apply {taken}{way}"))
     }
 
     async fn newer(&self, plan: &Plan, files: Files<'_>) -> Result<Programs, Failure> {
-        let agent = files.agent.map(|path| programs::given(path, "--agent")).transpose()?;
-        let engine = files.engine.map(|path| programs::given(path, "--engine")).transpose()?;
+        let agent = files.agent.map(|path| programs::given(path, "--agent-binary")).transpose()?;
+        let engine = files.engine.map(|path| programs::given(path, "--engine-binary")).transpose()?;
         let before = plan.programs.clone();
         let next = Programs {
             agent: agent.unwrap_or(before.agent),
@@ -363,7 +363,7 @@ impl Provider for Local {
         progress: &mut Progress,
     ) -> Result<(), Failure> {
         let plan = &forest.plan;
-        progress.at(node.as_str(), "goes over to the programs that it is to run");
+        progress.at(node.as_str(), "switching to the new binaries");
         self.equip(plan, node).await?;
         let servers = process::children(&self.layout.node(&plan.id, node));
         if let Some(binary) = &plan.programs.binary
@@ -379,7 +379,7 @@ impl Provider for Local {
 }
 
 impl Local {
-    /// Checks that the agent in `next` can read the state of every member, before any node is changed.
+    /// Checks that the agent in `new_binaries` can read the state of every member, before any node is changed.
     async fn check_state(&self, plan: &Plan, next: &Programs) -> Result<(), Failure> {
         for node in &plan.members {
             agent::check_state(&next.agent, node.as_str(), &self.layout.node(&plan.id, node).state()).await?;

@@ -69,7 +69,7 @@ fn grow_fails_when_the_network_is_full() {
         registry = all(&grown(&registry, count).0.unwrap());
     }
     let err = grow::<Programs>(&registry, &grove(), 1, &worker()).unwrap_err();
-    assert!(err.message.contains("as many nodes as its network"), "{err}");
+    assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
 /// Compares the registry with golden files from commit 9e028f5 and from the current format. A forest without launch
@@ -88,7 +88,7 @@ fn registry_records_match_the_golden_file() {
     let file = Gift { path: "forest.yaml".to_owned(), shelved };
     let gifts = Gifts { secrets: vec!["KEY".to_owned()], files: vec![file] };
     let next = settled(&registry, &members[..1]);
-    then("one of three is well", &mut registry, next);
+    then("one of three is healthy", &mut registry, next);
     let next = settled(&registry, &members);
     then("planted", &mut registry, next);
     let next = grown(&registry, 2).0;
@@ -104,10 +104,10 @@ fn registry_records_match_the_golden_file() {
     let next = shrink::<Programs>(&registry, &grove, &members[1], NOW);
     then("shrunk", &mut registry, next);
     let next = endow::<Programs>(&registry, &grove, &gifts, NOW);
-    then("given something", &mut registry, next);
+    then("launch options set", &mut registry, next);
     let given = Request { gifts, ..request(1, 9) };
     let next = plant(&registry, &"elm".parse().unwrap(), &given, &worker()).unwrap().0;
-    then("another with gifts", &mut registry, next);
+    then("second forest with launch options", &mut registry, next);
     let next = bury::<Programs>(&registry, &grove, NOW);
     then("half torn down", &mut registry, next);
     crate::golden::is_as_ever("local.txt", &states);

@@ -14,8 +14,8 @@ use crate::plain;
 use crate::ui::counted;
 
 impl Machines {
-    /// Selects machines for `more` new nodes, or for the pending nodes without a machine if there are more of those.
-    /// Also returns their common architecture.
+    /// Selects machines for `new_nodes` new nodes, or for the pending nodes without a machine if there are more of
+    /// those. Also returns their common architecture.
     pub(super) async fn choose(
         &self,
         plan: Option<&Plan>,
@@ -32,13 +32,13 @@ impl Machines {
         }
         if let Some((machine, other)) = free.iter().zip(&kinds).find(|(_, other)| **other != kinds[0]) {
             let message =
-                format!("{} is {other}, and {} {}: plant two forests", machine.to, free[0].to, kinds[0]);
+                format!("{} is {other} but {} is {}; all nodes of a forest must have the same architecture", machine.to, free[0].to, kinds[0]);
             return Err(Failure::new(Reason::ProgramArchitecture, message));
         }
         let kind = kinds.first().map_or("", String::as_str);
         let architecture = Architecture::of_name(kind).ok_or_else(|| {
             let message =
-                format!("there is no forest-agent for machines of the kind {:?}", plain::line(kind));
+                format!("forest-agent does not support the architecture {:?}", plain::line(kind));
             Failure::new(Reason::ProgramArchitecture, message)
         })?;
         Ok((free, architecture))
@@ -50,10 +50,10 @@ impl Machines {
         let (taken, mut free): (Vec<&String>, Vec<&String>) =
             all.iter().partition(|to| self.known.is_taken(to));
         if free.len() < count {
-            let taken: String = taken.into_iter().map(|to| format!("; {to} is a node already")).collect();
+            let taken: String = taken.into_iter().map(|to| format!("; {to} is already a node")).collect();
             let message = format!(
-                "{} wanted, and {} free: name them like root@host, on the command line or in `machines` of the \
-                 configuration{taken}",
+                "{} needed but only {} available; list machines as root@host on the command line or under \
+                 `machines` in the configuration{taken}",
                 counted(count, "machine"),
                 free.len()
             );
@@ -63,7 +63,7 @@ impl Machines {
         let free = try_join_all(free.into_iter().map(|to| self.bare(to))).await?;
         for (at, (machine, _)) in free.iter().enumerate() {
             if let Some((same, _)) = free[..at].iter().find(|(other, _)| other.ip == machine.ip) {
-                let message = format!("{} and {} are one machine, and bear one node", same.to, machine.to);
+                let message = format!("{} and {} are the same machine, which can host only one node", same.to, machine.to);
                 return Err(Failure::new(Reason::Usage, message));
             }
         }
@@ -77,8 +77,8 @@ impl Machines {
             return Ok((Machine { to: to.to_owned(), ip }, facts.architecture));
         };
         let message = format!(
-            "{to} has a forest-agent already, for {}; if nobody needs that node any more, run there: forest-agent uninstall \
-             && rm /etc/morpheus/agent.yaml",
+            "{to} already has forest-agent installed for {}; if that node is no longer needed, run on that \
+             machine: forest-agent uninstall && rm /etc/morpheus/agent.yaml",
             plain::line(&node)
         );
         Err(Failure::new(Reason::NotSupported, message))
@@ -88,7 +88,7 @@ impl Machines {
     pub(crate) async fn look_at_all(&self) -> Vec<Result<String, Failure>> {
         let look = async |to: &String| {
             let facts = self.look(to).await?;
-            let node = facts.node.map_or_else(|| "no node yet".to_owned(), |node| plain::line(&node));
+            let node = facts.node.map_or_else(|| "no node installed".to_owned(), |node| plain::line(&node));
             Ok(format!("{to}: {}, {node}", plain::line(&facts.architecture)))
         };
         join_all(self.configured.iter().map(look)).await

@@ -15,7 +15,7 @@ use crate::forest::shelf::{Programs, Shelved};
 use crate::plain;
 
 /// Directory on a machine from which its agent fetches binaries.
-pub(super) const SHELF: &str = "/opt/nimsforest/programs";
+pub(super) const SHELF: &str = "/opt/nimsforest/binaries";
 /// Path of the agent's configuration file.
 const SETTINGS: &str = "/etc/morpheus/agent.yaml";
 
@@ -30,7 +30,7 @@ sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/nu
 const SEES: &str = r#"n=0
 until grep -qs -- "$1" "$2"; do
     n=$((n + 1))
-    [ $n -lt 60 ] || { echo "its $2 is another file than the one here: mount the same directory at that path" >&2; exit 1; }
+    [ $n -lt 60 ] || { echo "$2 is not the registry that the CLI uses; mount the same shared directory at that path" >&2; exit 1; }
     sleep 1
 done"#;
 
@@ -38,12 +38,12 @@ done"#;
 /// ends the input early.
 const PUT: &str = r#"set -e
 dir=$(dirname "$1") new=$(dirname "$1")/.$(basename "$1").new
-# The servers' own user comes by there, whatever umask root has.
+# The service user must be able to traverse the directory, regardless of root's umask.
 umask 022
 mkdir -p "$dir"
 umask 077
 cat >"$new"
-[ "$(wc -c <"$new")" -eq "$3" ] || { echo "$1 did not arrive whole" >&2; exit 1; }
+[ "$(wc -c <"$new")" -eq "$3" ] || { echo "upload of $1 is incomplete" >&2; exit 1; }
 chmod "$2" "$new"
 mv "$new" "$1""#;
 
@@ -77,7 +77,7 @@ if [ -e "$config" ]; then
     grep -Eqx "node_id: *\"?$1\"?" "$config" || exit 0
     [ ! -x "$agent" ] || "$agent" uninstall $2 >&2
 fi
-rm -rf /opt/nimsforest/programs
+rm -rf /opt/nimsforest/binaries
 rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
@@ -141,7 +141,7 @@ impl Machines {
         self.login.run(to, START, &[&agent], b"").await.map(drop)
     }
 
-    /// Checks that the binary at the path `agent` on the machine `to` can read the state that is there.
+    /// Checks that the binary at the path `agent` on the machine `destination` can read the state that is there.
     async fn check_state(&self, to: &str, agent: &str) -> Result<(), Failure> {
         let refusal = self.login.run(to, CHECK_STATE, &[agent], b"").await?;
         let Some(cause) = refusal.lines().next() else { return Ok(()) };
@@ -153,7 +153,7 @@ impl Machines {
         Err(Failure::new(Reason::StateFormat, message))
     }
 
-    /// Uninstalls a node from its machine. With `data`, also deletes its data.
+    /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.
     pub(super) async fn uninstall(&self, to: &str, node: &str, data: bool) -> Result<(), Failure> {
         self.login.run(to, END, &[node, if data { "--data" } else { "" }], b"").await.map(drop)
     }
@@ -187,15 +187,15 @@ fn facts(text: &str, dir: &Path) -> Result<Facts, String> {
     let mut next = || lines.next().unwrap_or_default().to_owned();
     let (architecture, user, init, found, node) = (next(), next(), next(), next(), next());
     if user != "0" {
-        return Err("forest-agent needs root there: log in as root, like root@host".to_owned());
+        return Err("installing forest-agent requires root; log in as root, for example root@host".to_owned());
     }
     if init != "systemd" {
-        return Err("it is not run by systemd, which is to keep forest-agent running".to_owned());
+        return Err("the machine does not run systemd, which forest-agent requires".to_owned());
     }
     if found != "there" {
         let dir = dir.display();
         return Err(format!(
-            "it has no {dir}: mount there what is mounted here, for the registry lies in it"
+            "the registry directory {dir} does not exist; mount the shared directory at that path"
         ));
     }
     Ok(Facts { architecture, node: Some(node).filter(|node| !node.is_empty()) })
@@ -237,7 +237,7 @@ mod tests {
         let told = told.text().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",
-            "url: file:///opt/nimsforest/programs/nats,",
+            "url: file:///opt/nimsforest/binaries/nats,",
             "monitoring_from:\n  - peers\n",
         ] {
             assert!(told.contains(part), "{told}");
@@ -254,7 +254,7 @@ mod tests {
         for (text, why) in [
             ("x86_64\n1000\nsystemd\nthere\n", "root@host"),
             ("x86_64\n0\nnone\nthere\n", "systemd"),
-            ("x86_64\n0\nsystemd\nmissing\n", "no /mnt/forest"),
+            ("x86_64\n0\nsystemd\nmissing\n", "/mnt/forest does not exist"),
         ] {
             assert!(facts(text).unwrap_err().contains(why), "{text}");
         }

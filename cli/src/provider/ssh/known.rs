@@ -40,7 +40,7 @@ impl Known {
     pub(super) fn new(env: &Environment) -> Result<Self, Failure> {
         let state = env.xdg("XDG_STATE_HOME", ".local/state");
         state.map(|state| Self(state.join("morpheus/machines"))).ok_or_else(|| {
-            Failure::new(Reason::LocalState, "neither HOME nor XDG_STATE_HOME is set: set one of them")
+            Failure::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
         })
     }
 

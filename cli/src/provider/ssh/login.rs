@@ -43,7 +43,7 @@ impl Login {
         Ok(Self { program: program(env)?, hidden: env.own_names() })
     }
 
-    /// Returns an ssh command that runs `words` on `to`. `more` holds additional ssh options.
+    /// Returns an ssh command that runs `remote_args` on `destination`. `extra_options` holds additional ssh options.
     pub(super) fn command(&self, to: &str, more: &[&str], words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(OPTIONS.iter().flat_map(|option| ["-o", option])).args(more).args(["--", to]);
@@ -67,26 +67,29 @@ impl Login {
         arguments: &[&str],
         input: &[u8],
     ) -> Result<String, Failure> {
-        tracing::debug!("ssh {to}: a script, with {arguments:?}");
+        tracing::debug!("running a script over ssh on {to} with arguments {arguments:?}");
         let words = [&["sh", "-c", script, "sh"], arguments].concat();
         let output = spoken(self.command(to, &["-o", "ClearAllForwardings=yes"], &words), input).await;
-        let output = output.map_err(|err| Failure::new(Reason::SshFailed, format!("{to}: {err}")))?;
+        let output = output.map_err(|err| Failure::new(Reason::SshFailed, format!(
+            "failed to run ssh for {to}: {err}")))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let said = String::from_utf8_lossy(&output.stderr);
-        let last = plain::line(said.trim().lines().next_back().unwrap_or("it said nothing"));
+        let last = plain::line(said.trim().lines().next_back().unwrap_or(
+            "failed without any output on stderr"));
         Err(match output.status.code() {
             Some(NOT_REACHED) => {
                 let message =
-                    format!("ssh {to}: {last}; it has to work by itself, without a question: ssh {to} true");
+                    format!("ssh to {to} failed: {last}; make sure that this works without a prompt: ssh \
+                             {to} true");
                 Failure::new(Reason::SshFailed, message)
             }
             _ => Failure::new(Reason::AgentStart, format!("{to}: {last}")),
         })
     }
 
-    /// Resolves the address that ssh would connect to for `to`.
+    /// Resolves the address that ssh would connect to for `destination`.
     pub(super) async fn address(&self, to: &str) -> Result<IpAddr, Failure> {
         let mut asked = Command::new(&self.program);
         let output = asked.args(["-G", "--", to]).stdin(Stdio::null()).output().await;
@@ -97,7 +100,7 @@ impl Login {
         found.map(|found| found.ip()).ok_or_else(|| {
             Failure::new(
                 Reason::SshFailed,
-                format!("{to}: no address of {} is to be found", plain::line(name)),
+                format!("{to}: failed to resolve host name {}", plain::line(name)),
             )
         })
     }

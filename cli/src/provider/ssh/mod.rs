@@ -1,7 +1,8 @@
 //! The SSH provider, which installs and uninstalls `forest-agent` on existing machines.
 //!
-//! The mapping from nodes to machines is stored only on the CLI host (`known`). Nodes can write to the registry, so a
-//! compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host, over SSH.
+//! The mapping from nodes to machines is stored only on the CLI host (`inventory`). Nodes can write to the registry, so
+//! a compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host, over
+//! SSH.
 
 pub(super) mod check;
 mod choice;
@@ -83,9 +84,10 @@ impl Machines {
             }
             _ => {
                 let message = format!(
-                    "{}: the nodes of a forest need a directory in common. Either set registry.type to storagebox, and url, \
-                     username and password; or mount one at the same path here and on every machine, and set registry.type to \
-                     local and registry.path to a registry.json in it",
+                    "{}: the nodes of a forest need a shared directory; either set registry.type to \
+                     storagebox with url, username and password, or mount a directory at the same path on \
+                     this machine and on every node, then set registry.type to local and registry.path to a \
+                     registry.json in it",
                     path.display()
                 );
                 return Err(Failure::new(Reason::ConfigInvalid, message));

@@ -85,11 +85,11 @@ impl Provider for Machines {
     }
 
     fn hint(ip: IpAddr) -> String {
-        format!("; look there: ssh root@{ip} systemctl status forest-agent")
+        format!("; to investigate, run: ssh root@{ip} systemctl status forest-agent")
     }
 
     fn rest(forest: &ForestId) -> String {
-        format!("what was installed for {forest} goes on running")
+        format!("the nodes already installed for {forest} keep running")
     }
 
     /// Returns the command as typed, because it may specify the machines.
@@ -118,7 +118,7 @@ impl Provider for Machines {
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
                     let error =
-                        "this laptop does not know its machine, and it has not registered itself".to_owned();
+                        "the node is not in this machine's SSH inventory and has not registered itself".to_owned();
                     absent.push(Absent { node_id: node.to_string(), error });
                 }
             }
@@ -179,8 +179,8 @@ impl Provider for Machines {
         if said.is_some_and(|said| more > 0 && said.engine != supplies.record().engine) {
             let Some(server) = &named.engine_binary else {
                 let message = format!(
-                    "the nodes of {forest} run another engine than the one that is found here: say what new ones are to run, by \
-                     --engine-binary FILE"
+                    "the nodes of {forest} run a different engine binary than the one found on this \
+                     machine; choose the binary for new nodes with --engine-binary FILE"
                 );
                 return Err(Failure::new(Reason::ProgramMissing, message));
             };
@@ -238,7 +238,8 @@ impl Provider for Machines {
             kept.gifts = brought.gifts.clone();
         } else if !kept.gifts.files.is_empty() {
             let message = format!(
-                "{} was planted with files for its engines (--file), which new nodes cannot get yet",
+                "{} was planted with engine files (--file), and copying them to new nodes is not supported \
+                 yet",
                 plan.id
             );
             return Err(Failure::new(Reason::NotSupported, message));
@@ -260,9 +261,9 @@ impl Provider for Machines {
             Ok::<_, Failure>(Awaited { target: Target::at(node.clone(), machine.ip), agent: None })
         };
         let what = format!("installing on {}", counted(nodes.len(), "machine"));
-        progress.at(&what, "programs are copied");
+        progress.at(&what, "copying binaries");
         let installed = try_join_all(nodes.iter().map(install)).await;
-        progress.end(&what, if installed.is_ok() { "done" } else { "not done" });
+        progress.end(&what, if installed.is_ok() { "done" } else { "failed" });
         installed
     }
 
@@ -301,7 +302,7 @@ impl Provider for Machines {
         let strangers = strangers.filter_map(|entry| {
             let node: NodeId = entry.id.parse().ok()?;
             let Failure { reason, message, .. } = unknown(&node);
-            let failure = Failure::new(reason, format!("{message}, or give it up by --force"));
+            let failure = Failure::new(reason, format!("{message}, or pass --force to abandon the node"));
             Some((node, entry.ip.clone(), Err(failure)))
         });
         let end = async |(node, machine): (&String, &Machine)| {
@@ -312,18 +313,18 @@ impl Provider for Machines {
                 }
                 Err(failure) if failure.reason == Reason::SshFailed => {
                     let message =
-                        format!("{}; a machine that is dead is given up by --force", failure.message);
+                        format!("{}; if the machine is permanently down, pass --force to abandon it", failure.message);
                     Err(Failure::new(failure.reason, message))
                 }
                 ended => ended,
             };
             Some((node.parse().ok()?, machine.ip.to_string(), end))
         };
-        progress.at(plan.id.as_str(), "taking forest-agent off its machines");
+        progress.at(plan.id.as_str(), "uninstalling forest-agent from the machines");
         let ends = join_all(machines.iter().map(end)).await;
         let fates: Vec<Fate> = ends.into_iter().flatten().chain(strangers).collect();
         let is_done = fates.iter().all(|(_, _, end)| end.is_ok());
-        progress.end(plan.id.as_str(), if is_done { "gone" } else { "not all is gone" });
+        progress.end(plan.id.as_str(), if is_done { "removed" } else { "not fully removed" });
         Ok(fates)
     }
 
@@ -343,12 +344,13 @@ impl Provider for Machines {
 
     async fn newer(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
         let before = plan.programs.as_ref().ok_or_else(|| {
-            Failure::new(Reason::NotSupported, format!("what the nodes of {} run is not recorded", plan.id))
+            Failure::new(Reason::NotSupported, format!(
+                "the registry does not record which binaries the nodes of {} run", plan.id))
         })?;
         let architecture = Architecture::of_name(&before.architecture).ok_or_else(|| {
             Failure::new(
                 Reason::ProgramArchitecture,
-                format!("{}: its machines are of an unknown kind", plan.id),
+                format!("forest {} has an unsupported architecture in its registry record", plan.id),
             )
         })?;
         let wanted = Wanted { architecture, image: String::new() };
@@ -411,7 +413,8 @@ impl Machines {
         let found = self.known.of(plan).machines.into_iter().find(is_it);
         found.map(|(_, machine)| machine).ok_or_else(|| {
             let message = format!(
-                "this laptop does not know that machine of {}: go on from the one that planted it",
+                "the node is not in this machine's SSH inventory for {}; run the command on the machine \
+                 that planted the forest",
                 plan.id
             );
             Failure::new(Reason::AgentUnreachable, message)
@@ -421,11 +424,12 @@ impl Machines {
 
 fn unknown(node: &NodeId) -> Failure {
     let message =
-        format!("this laptop does not know the machine of {node}: go on from the one that planted it");
+        format!("{node} is not in this machine's SSH inventory; run the command on the machine that planted \
+                 the forest");
     Failure::new(Reason::AgentUnreachable, message)
 }
 
 fn left_alone(machine: &Machine, why: &Failure) {
     let to = &machine.to;
-    note(&format!("note: {}; if {to} comes back, run there: forest-agent uninstall", why.message), "\n");
+    note(&format!("note: {}; if {to} comes back, run on that machine: forest-agent uninstall", why.message), "\n");
 }

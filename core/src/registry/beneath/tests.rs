@@ -60,7 +60,7 @@ fn non_regular_file_is_rejected_without_blocking() {
     {
         for mode in [OFlags::RDONLY, OFlags::WRONLY, OFlags::RDWR] {
             let err = open(&fd, name, mode, Mode::empty()).unwrap_err();
-            assert_eq!(Unfit::of(&err), Some(Unfit::NoFile(what)), "{name} by {mode:?}: {err}");
+            assert_eq!(Unfit::of(&err), Some(Unfit::NoFile(what)), "{name} opened with {mode:?}: {err}");
         }
     }
     for named in ["pipe", "dir", "link"] {
@@ -68,7 +68,7 @@ fn non_regular_file_is_rejected_without_blocking() {
     }
     fs::write(at("file"), "1").unwrap();
     symlink("file", at("named")).unwrap();
-    assert!(open_named(&at("named")).is_ok(), "its owner may lay links");
+    assert!(open_named(&at("named")).is_ok(), "a configured path may be a symbolic link");
 }
 
 #[test]

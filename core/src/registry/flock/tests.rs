@@ -16,7 +16,7 @@ fn acquired(path: &Path) -> InstanceLock {
             taken => return taken.unwrap(),
         }
     }
-    panic!("{} is not let go", path.display());
+    panic!("{} was not released", path.display());
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn duplicated_descriptor_keeps_the_lock() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = InstanceLock::acquire(&path).unwrap();
-    let copy = same_file(&first.file, &path).unwrap().expect("the same file");
+    let copy = same_file(&first.file, &path).unwrap().expect("the descriptor refers to the lock file");
     drop(first);
     InstanceLock::acquire(&path).unwrap_err();
     let again = InstanceLock::lock(copy, &path).unwrap();
@@ -67,15 +67,15 @@ fn queue_is_bypassed_for_a_while_after_a_timeout() {
     let queue = Queue::new(local.clone());
     let stand = |queue: &Queue| queue.stand(opener(share.clone()), &clock, &limits, "me", &mut || false);
 
-    let turn = stand(&Queue::new(local)).expect("a free queue");
+    let turn = stand(&Queue::new(local)).expect("the queue is free");
     let mut looks = 0..3;
     let settled = &mut || looks.next().is_none();
     assert!(queue.stand(opener(share.clone()), &clock, &limits, "me", settled).is_none());
-    assert!(clock.boottime() < Duration::from_secs(1), "nothing to wait for");
+    assert!(clock.boottime() < Duration::from_secs(1), "a cancelled wait returns immediately");
     assert!(stand(&queue).is_none());
     assert!(clock.boottime() >= limits.queue_wait);
     drop(turn);
-    assert!(stand(&queue).is_none(), "left out");
+    assert!(stand(&queue).is_none(), "the queue is bypassed after a timeout");
     clock.advance(limits.queue_out);
-    assert!(stand(&queue).is_some(), "back in");
+    assert!(stand(&queue).is_some(), "the queue is used again after the bypass period");
 }

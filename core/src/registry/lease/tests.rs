@@ -45,11 +45,11 @@ fn elsewhere(label: &str) -> Owner {
 
 /// Waits for the lease and never cancels the wait.
 fn wait(cx: Context<'_>) -> Result<Lease<'_>, TakeError> {
-    take(cx, &mut || false).map(|lease| lease.expect("nothing settles it"))
+    take(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
 }
 
 fn taken<'a>(result: Result<Lease<'a>, TakeError>) -> Lease<'a> {
-    result.unwrap_or_else(|err| panic!("the lease was not had: {err:?}"))
+    result.unwrap_or_else(|err| panic!("failed to acquire the lease: {err:?}"))
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn waiter_times_out_and_names_the_holder() {
     let (a, b) = (elsewhere("morpheus"), Owner::current("b"));
     let _lease = taken(wait(bench.cx(&a)));
     let Err(TakeError::Held(Some(holder))) = wait(bench.cx(&b)) else {
-        panic!("the waiter must give up");
+        panic!("the waiter must time out");
     };
     assert!(holder.to_string().starts_with("morpheus on "), "{holder}");
     assert!(holder.to_string().contains(&format!("(pid {}) since 20", std::process::id())), "{holder}");
@@ -154,7 +154,7 @@ fn leftovers_of_dead_holders_are_removed_once_old() {
     bench.door.write_new(&format!("{GONE}a/file"), b"").unwrap();
     bench.door.write_new(&format!("{PREPARED}b"), b"").unwrap();
     sweep(&bench.cx(&me), None);
-    assert_eq!(bench.names("").len(), 2, "too young");
+    assert_eq!(bench.names("").len(), 2, "recent leftovers are kept");
     // File times come from the real clock, which keeps running, so leave a margin.
     bench.clock.advance(bench.limits.stranded * 2);
     sweep(&bench.cx(&me), None);

@@ -25,22 +25,22 @@ fn missing_and_null_parts_are_empty() {
 #[test]
 fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
     for (text, words) in [
-        ("", "not JSON: EOF"),
-        ("{\"nodes\":", "not JSON: EOF"),
-        ("\u{0}\u{1}", "not JSON: expected value"),
+        ("", "invalid JSON: EOF"),
+        ("{\"nodes\":", "invalid JSON: EOF"),
+        ("\u{0}\u{1}", "invalid JSON: expected value"),
         ("{} {}", "trailing characters"),
-        ("null", "the file holds null where an object is due"),
-        ("[]", "the file holds a list where an object is due"),
-        (r#"{"nodes":[]}"#, "nodes holds a list where an object is due"),
-        (r#"{"forests":"x"}"#, "forests holds a string"),
-        (r#"{"forests":{"a":1}}"#, "forests.a holds a number where an object is due"),
-        (r#"{"forests":{"a":{"removed":[]}}}"#, "forests.a.removed holds a list"),
-        (r#"{"nodes":{"a":{}}}"#, "nodes.a holds an object where a list is due"),
-        (r#"{"nodes":{"a":[{"id":"x"},7]}}"#, "nodes.a[1] holds a number where an object is due"),
+        ("null", "the file must be an object, but is null"),
+        ("[]", "the file must be an object, but is a list"),
+        (r#"{"nodes":[]}"#, "nodes must be an object, but is a list"),
+        (r#"{"forests":"x"}"#, "forests must be an object, but is a string"),
+        (r#"{"forests":{"a":1}}"#, "forests.a must be an object, but is a number"),
+        (r#"{"forests":{"a":{"removed":[]}}}"#, "forests.a.removed must be an object, but is a list"),
+        (r#"{"nodes":{"a":{}}}"#, "nodes.a must be a list, but is an object"),
+        (r#"{"nodes":{"a":[{"id":"x"},7]}}"#, "nodes.a[1] must be an object, but is a number"),
         (r#"{"nodes":{"a":[{}]}}"#, "nodes.a[0] has no id"),
-        (r#"{"nodes":{"a":[{"id":null}]}}"#, "nodes.a[0].id holds null"),
-        (r#"{"nodes":{"a":[{"id":"x","ip":1}]}}"#, "nodes.a[0].ip holds a number where a string is due"),
-        (r#"{"nodes":{"a":[{"id":"x","metadata":{"k":true}}]}}"#, "nodes.a[0].metadata.k holds a boolean"),
+        (r#"{"nodes":{"a":[{"id":null}]}}"#, "nodes.a[0].id must be a string, but is null"),
+        (r#"{"nodes":{"a":[{"id":"x","ip":1}]}}"#, "nodes.a[0].ip must be a string, but is a number"),
+        (r#"{"nodes":{"a":[{"id":"x","metadata":{"k":true}}]}}"#, "nodes.a[0].metadata.k must be a string, but is a boolean"),
     ] {
         let err = parse(text).unwrap_err().to_string();
         assert!(err.contains(words), "{text}: {err}");

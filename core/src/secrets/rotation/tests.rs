@@ -9,7 +9,7 @@ fn node(id: &str) -> NodeId {
 }
 
 fn founded() -> Secrets {
-    Secrets::empty().found(&node("n1"), "mark", Timestamp::UNIX_EPOCH).unwrap()
+    Secrets::empty().found(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
 fn begun() -> Secrets {
@@ -46,11 +46,11 @@ fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
     let (old, new) = (record(&all[0]), record(&all[3]));
     let text = all[3].render();
     for old in [&old.route, &old.sys] {
-        assert!(!text.contains(old.password.expose()), "{old:?} is left");
+        assert!(!text.contains(old.password.expose()), "{old:?} is still in the record");
     }
     assert_eq!((new.route.user.as_str(), new.sys.user.as_str()), ("route", "agent"));
     assert_eq!(record(&all[3]).rotation, None);
-    assert_eq!(all[3].begin_rotation(None, Timestamp::UNIX_EPOCH), None, "not all nodes are through");
+    assert_eq!(all[3].begin_rotation(None, Timestamp::UNIX_EPOCH), None, "some nodes have not finished the rotation");
     let again = advanced(&all[3]).unwrap().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     assert_eq!(record(&again).progress(), Progress { epoch: 2, stage: Stage::Offered });
 }
@@ -63,7 +63,7 @@ fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
     assert_eq!(leaving.begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     let joining = founded().take_turn(&node("n2"), None, &[]).unwrap();
     assert_eq!(joining.begin_rotation(None, Timestamp::UNIX_EPOCH), None);
-    assert_eq!(founded().advance_rotation(Progress::NONE), None, "nothing is under way");
+    assert_eq!(founded().advance_rotation(Progress::NONE), None, "no rotation is in progress");
 }
 
 #[test]
@@ -76,17 +76,17 @@ fn servers_one_stage_apart_accept_each_others_routes() {
     for pair in all.windows(2) {
         let (behind, ahead) = (record(&pair[0]), record(&pair[1]));
         // A starting server must dial, because the others may have stopped retrying. From `offered` on, both sides can.
-        assert!(dials(ahead, behind), "{:?} is not let in by those behind", ahead.progress());
+        assert!(dials(ahead, behind), "{:?} is rejected by servers one stage behind", ahead.progress());
         let knows_the_new =
             behind.progress() != Progress::NONE || ahead.in_force().accept == behind.in_force().accept;
         assert!(
             knows_the_new && dials(behind, ahead),
-            "{:?} is not let in by those ahead",
+            "{:?} is rejected by servers one stage ahead",
             behind.progress()
         );
     }
     let first = record(&all[0]);
-    assert!(!dials(first, record(&all[3])), "the old password is refused at the end");
+    assert!(!dials(first, record(&all[3])), "the old password is rejected after the rotation");
 }
 
 #[test]
@@ -129,7 +129,7 @@ proptest! {
     #[test]
     fn rotation_invariants_hold_for_any_sequence_of_changes(changes in proptest::collection::vec(change(), 0..40), note in "[a-z]{3,9}") {
         let mut text: Value = serde_json::from_str(&founded().render()).unwrap();
-        text["of_a_newer_program"] = note.clone().into();
+        text["unknown_key"] = note.clone().into();
         text["route"]["hint"] = note.clone().into();
         let mut secrets = Secrets::parse(text.to_string().as_bytes()).unwrap();
         for change in changes {
@@ -163,7 +163,7 @@ proptest! {
                 prop_assert_eq!((&after.route, &after.sys), (&before.route, &before.sys));
             }
             let kept: Value = serde_json::from_str(&next.render()).unwrap();
-            prop_assert_eq!(&kept["of_a_newer_program"], &Value::from(note.clone()));
+            prop_assert_eq!(&kept["unknown_key"], &Value::from(note.clone()));
             prop_assert_eq!(&kept["route"]["hint"], &Value::from(note.clone()));
             secrets = next;
         }

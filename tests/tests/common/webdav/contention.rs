@@ -35,8 +35,8 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
     thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
-                let bytes = bench.get("registry.json").expect("the file was missing for a moment");
-                Registry::parse(&bytes).expect("a torn read of the file");
+                let bytes = bench.get("registry.json").expect("registry.json was temporarily missing");
+                Registry::parse(&bytes).expect("read a partly written registry.json");
                 reads[0].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(BETWEEN_READS);
             }
@@ -45,7 +45,7 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
         scope.spawn(|| {
             let door = apache.door(&bench.path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&door, &SystemClock, &limits, &Files::default()).expect("a whole registry");
+                read::<Registry>(&door, &SystemClock, &limits, &Files::default()).expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(BETWEEN_READS);
             }
@@ -68,7 +68,7 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
             .collect();
         let results: Vec<_> = writers.into_iter().map(thread::ScopedJoinHandle::join).collect();
         done.store(true, Ordering::SeqCst);
-        results.into_iter().for_each(|result| result.expect("a writer failed"));
+        results.into_iter().for_each(|result| result.expect("a writer thread panicked"));
     });
 
     let registry = bench.registry();
@@ -76,7 +76,7 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
         (0..writers).flat_map(move |n| (0..updates).map(move |update| format!("{door}{n}-{update}")))
     };
     let lost: Vec<String> = of("dav").chain(of("file")).filter(|name| !marked(&registry, name)).collect();
-    assert!(lost.is_empty(), "lost: {lost:?}");
+    assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(reads.iter().all(|reads| reads.load(Ordering::SeqCst) > 0), "{reads:?}");
     assert_eq!(bench.leftovers(), [""; 0]);
 }

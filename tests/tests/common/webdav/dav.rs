@@ -55,8 +55,8 @@ impl Bench for Dav<'_> {
             dead: AtomicBool::new(false),
             op: OnceLock::new(),
         });
-        let door = FaultyDoor::new(self.over(Arc::clone(&http)), usize::MAX, Fault::Refused, watch);
-        Box::new(FaultyDav { door, http })
+        let backend = FaultyDoor::new(self.over(Arc::clone(&http)), usize::MAX, Fault::Refused, watch);
+        Box::new(FaultyDav { backend, http })
     }
 
     fn dir(&self) -> PathBuf {
@@ -65,13 +65,13 @@ impl Bench for Dav<'_> {
 }
 
 struct FaultyDav<'a> {
-    door: FaultyDoor<'a>,
+    backend: FaultyDoor<'a>,
     http: Arc<FaultyHttp>,
 }
 
 impl Faulty for FaultyDav<'_> {
     fn door(&self) -> &dyn Door {
-        &self.door
+        &self.backend
     }
 
     fn op(&self) -> Option<Op> {
@@ -105,7 +105,7 @@ impl Http for FaultyHttp {
         if self.calls.fetch_add(1, Ordering::SeqCst) != self.at {
             return self.inner.send(request);
         }
-        let _ = self.op.set(op(&request));
+        let _ = self.op.set(backend_op(&request));
         self.dead.store(matches!(self.fault, Fault::DeadBefore | Fault::DeadAfter), Ordering::SeqCst);
         match self.fault {
             Fault::Refused => status(503),
@@ -123,7 +123,7 @@ impl Http for FaultyHttp {
 }
 
 /// Returns the backend operation that a request belongs to.
-fn op(request: &Request) -> Op {
+fn backend_op(request: &Request) -> Op {
     let header =
         |name: &str| request.headers.iter().find(|(found, _)| *found == name).map(|(_, text)| &**text);
     match request.method {

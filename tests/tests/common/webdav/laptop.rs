@@ -45,6 +45,6 @@ impl Laptop {
     pub(crate) fn refused(&self, password: &str) -> String {
         let (code, json) = self.says(password, &["list"]);
         assert_eq!(code, Some(1), "{json}");
-        json["error"]["reason"].as_str().expect("a reason").to_owned()
+        json["error"]["reason"].as_str().expect("the error has no reason code").to_owned()
     }
 }

@@ -14,7 +14,7 @@ use super::nimsforest::{stand_in, start};
 use super::stand_in::says;
 use super::*;
 
-/// Connects to JetStream on the server that currently runs in `place`.
+/// Connects to JetStream on the server that currently runs in `fixture`.
 async fn jetstream(place: &Place) -> Context {
     let seen = until(&mut probe(), &place.target(None), |seen| seen.varz.is_ok()).await;
     let at = place.at(seen.varz.unwrap().port);

@@ -58,7 +58,7 @@ fn probe() -> Probe {
     Probe::new(Duration::from_secs(5)).unwrap()
 }
 
-/// Probes until the result satisfies `wanted`, and returns that result.
+/// Probes until the result satisfies `condition`, and returns that result.
 async fn until(
     probe: &mut Probe,
     target: &Target,

@@ -204,7 +204,7 @@ async fn port_conflict_is_diagnosed_with_the_owning_process() {
         let taken = taken_port(&running.lines()).unwrap();
         assert_eq!((taken.ip, taken.port), (Some(place.ip), port));
         let Some(Holder::Process { pid, .. }) = holder(taken.ip, taken.port) else {
-            panic!("this process holds it")
+            panic!("the test process should own the port")
         };
         assert_eq!(pid, std::process::id());
     }
@@ -240,7 +240,7 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     let place = Place::new();
     let (program, log) = (place.path("starts"), place.path("log"));
     // The script ignores the first two signals, like a server that is still starting.
-    let body = "told=0\ntrap 'told=$((told + 1)); [ $told = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
+    let body = "count=0\ntrap 'count=$((count + 1)); [ $count = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
                 echo starting\nwhile :; do sleep 0.05; done\n";
     forest_tests::programs::script(&program, &format!("#!/bin/sh\n{body}"));
     let spec = Command::new(program);

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::*;
 
-/// Returns the command that the agent would use to start the fake in `place`, with additional environment `variables`.
+/// Returns the command that the agent would use to start the fake in `fixture`, with additional environment `variables`.
 pub(super) fn stand_in(place: &Place, variables: &[(&str, &str)]) -> Command {
     write(&place.path("node-info.json"), r#"{"forest_id":"grove","node_id":"grove-node-1"}"#);
     let mut command = command(Paths {

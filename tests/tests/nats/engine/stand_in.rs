@@ -19,7 +19,7 @@ pub(super) async fn says(running: &mut Running, part: &str) {
         if running.lines().iter().any(|line| line.contains(part)) {
             return;
         }
-        assert!(runs, "ended without `{part}`: {:?}", running.lines());
+        assert!(runs, "the process exited without logging `{part}`: {:?}", running.lines());
         assert!(begun.elapsed() < HANG, "no `{part}`: {:?}", running.lines());
         sleep(Duration::from_millis(5)).await;
     }
@@ -44,7 +44,7 @@ async fn one_of_two_clustered_fakes_exits_with_a_consumer_conflict() {
         if let Some(n) = nodes.iter_mut().position(|node| !node.runs()) {
             break n;
         }
-        assert!(begun.elapsed() < HANG, "both live: {:?}", nodes[0].lines());
+        assert!(begun.elapsed() < HANG, "both processes are still running: {:?}", nodes[0].lines());
         sleep(Duration::from_millis(20)).await;
     };
     let said = nodes[dead].lines().join("\n");
@@ -120,7 +120,7 @@ async fn fake_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
     let begun = Instant::now();
     let log = place.path("log");
     while std::fs::metadata(&log).map_or(0, |log| log.len()) < 100_000_000 {
-        assert!(begun.elapsed() < HANG, "the flood stopped early");
+        assert!(begun.elapsed() < HANG, "the log flood stopped early");
         sleep(Duration::from_millis(20)).await;
     }
     drop(running);

@@ -18,7 +18,7 @@ use crate::common::schema;
 #[track_caller]
 fn found(laptop: &Laptop, count: usize) -> Vec<Value> {
     let told = until_value(
-        &format!("{count} things to do"),
+        &format!("doctor reports {count} findings"),
         || laptop.run(&["doctor", "grove"]).1,
         |told| told["findings"].as_array().is_some_and(|found| found.len() == count),
     );
@@ -57,7 +57,7 @@ fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
     let path = laptop.state.path().join("bundle.json");
     let words = ["doctor", "grove", "--bundle", path.to_str().unwrap()];
     let (code, told) = laptop.run(&words);
-    assert_eq!(code, Some(4), "as `status` does: {told:#}");
+    assert_eq!(code, Some(4), "doctor should use the same exit code as `status`: {told:#}");
     let text = fs::read_to_string(&path).unwrap();
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let bundle: Value = serde_json::from_str(&text).unwrap();

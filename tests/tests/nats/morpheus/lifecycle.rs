@@ -59,13 +59,13 @@ fn list_status_and_prompts_reflect_the_actual_forest_state() {
     let Output { stderr, .. } = bounded::output(&mut laptop.plain(&["teardown", "grove"]));
     assert!(
         String::from_utf8(stderr).unwrap().contains("the node grove-node-1"),
-        "a question names its nodes"
+        "the confirmation prompt should list the nodes"
     );
 
     for (pid, _) in laptop.processes() {
         signal(pid, Signal::KILL);
     }
-    until("all are dead", || laptop.processes().is_empty().then_some(()));
+    until("all processes of the forest have exited", || laptop.processes().is_empty().then_some(()));
     assert_eq!(listed(0), (0.into(), Value::Null));
     let text = |args: &[&str]| {
         let Output { stdout, stderr, .. } = bounded::output(&mut laptop.plain(args));

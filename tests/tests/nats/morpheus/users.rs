@@ -35,7 +35,7 @@ impl Context {
         self.0[key].as_str().unwrap()
     }
 
-    /// Connects with this context. The user's NKey is sent only if `key` is true.
+    /// Connects with this context. The user's NKey is sent only if `use_key` is true.
     async fn connect(&self, key: bool) -> Result<Client, async_nats::ConnectError> {
         let options = match key {
             true => {
@@ -69,7 +69,7 @@ async fn publish(client: &Client, subject: &'static str) {
             Err(_) => true,
         } {}
     };
-    timeout(PATIENCE, publish).await.expect("it is published");
+    timeout(PATIENCE, publish).await.expect("the publish should be acknowledged in time");
 }
 
 /// Plants the one-node forest `grove`.
@@ -91,7 +91,7 @@ async fn connect_as(laptop: &Laptop, name: &str) -> Client {
 }
 
 async fn next_message(subscriber: &mut Subscriber) -> Message {
-    timeout(PATIENCE, subscriber.next()).await.expect("a message arrives in time").unwrap()
+    timeout(PATIENCE, subscriber.next()).await.expect("a message should arrive in time").unwrap()
 }
 
 /// Sends a request on `work` with the subject `reply`, lets `worker` answer it, and returns whether the answer arrived.
@@ -179,7 +179,7 @@ async fn heard_of(client: &Client, limited: &Client) -> String {
         }
     };
     let heard = tokio::select! {
-        () = say => unreachable!("it goes on"),
+        () = say => unreachable!("the publish loop never returns"),
         heard = timeout(PATIENCE, said.next()) => heard.unwrap().unwrap(),
     };
     heard.subject.to_string()
@@ -211,11 +211,11 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     let (app, shop) = (Context::of(&laptop, "grove.app"), Context::of(&laptop, "grove.shop"));
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
-        assert!(app.connect(false).await.is_err(), "without a key");
+        assert!(app.connect(false).await.is_err(), "connecting without a key should fail");
         let (client, limited) = (app.connect(true).await.unwrap(), shop.connect(true).await.unwrap());
         publish(&client, "orders.new").await;
         publish(&limited, "orders.new").await;
-        assert_eq!(heard_of(&client, &limited).await, "hello", "what it may not say nobody hears");
+        assert_eq!(heard_of(&client, &limited).await, "hello", "a publish to a forbidden subject should not be delivered");
         // The limited user cannot receive other users' replies either.
         let mut others = limited.subscribe("_INBOX.>").await.unwrap();
         limited.flush().await.unwrap();
@@ -228,7 +228,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
             signal(pid, Signal::KILL);
             publish(&client, "orders.new").await;
         }
-        until("all are there again", || (fronts(&laptop).len() == 3).then_some(()));
+        until("all three ingress servers are running again", || (fronts(&laptop).len() == 3).then_some(()));
         laptop.done(&["rotate-secrets", "grove"]);
         publish(&client, "orders.new").await;
 
@@ -263,11 +263,11 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, closed).await.expect("it is put out");
+        timeout(PATIENCE, closed).await.expect("the revoked user should be disconnected");
         publish(&limited, "orders.new").await;
     });
     laptop.done(&["user", "remove", "grove", "shop"]);
-    until("nobody listens for outside", || fronts(&laptop).is_empty().then_some(()));
+    until("all ingress servers have stopped", || fronts(&laptop).is_empty().then_some(()));
     laptop.went_on(&engines);
     laptop.done(&["teardown", "grove"]);
 }

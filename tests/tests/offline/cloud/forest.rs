@@ -161,7 +161,7 @@ async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
         shelf.agents_write();
         let falling = killed_after(&fake, calls, teardown(&fake, &shelf)).await;
         if falling {
-            assert!(shelf.plan().is_some(), "the record stays as long as there is anything");
+            assert!(shelf.plan().is_some(), "the forest record should outlive the forest's resources");
             teardown(&fake, &shelf).await.unwrap();
         }
         is_empty(&fake);
@@ -214,7 +214,7 @@ async fn teardown_during_plant_leaves_no_resources() {
         let (planted, made) = tokio::join!(planting, tearing);
         let made = made.unwrap();
         if let Err(err) = planted {
-            assert_eq!((err.reason, err.exit() as u8), (Reason::TornDown, 1), "after {calls} calls: {err}");
+            assert_eq!((err.reason, err.exit() as u8), (Reason::TornDown, 1), "after {calls} API calls: {err}");
             assert!(err.message.contains("forest grove was torn down by another command"), "{err}");
             cut += 1;
         }
@@ -225,7 +225,7 @@ async fn teardown_during_plant_leaves_no_resources() {
         }
         calls += 1;
     }
-    assert!(calls >= 10 && cut >= 10, "{calls} calls, {cut} cut short");
+    assert!(calls >= 10 && cut >= 10, "{calls} API calls, {cut} plants interrupted");
 }
 
 /// Returns whether both servers are running.
@@ -267,7 +267,7 @@ async fn teardown_cleans_up_after_a_token_expired_during_plant() {
     assert_eq!(err.reason, Reason::HetznerUnauthorized);
     assert!(shelf.plan().is_some());
     assert_eq!(teardown(&fake, &shelf).await.unwrap_err().reason, Reason::HetznerUnauthorized);
-    assert!(shelf.plan().is_some(), "it knows what is left to do");
+    assert!(shelf.plan().is_some(), "a failed teardown should keep the forest record");
     fake.world().rules.clear();
     teardown(&fake, &shelf).await.unwrap();
     is_empty(&fake);

@@ -127,13 +127,13 @@ async fn creating_and_deleting_three_servers_is_idempotent() {
     is_whole(&fake, 3);
     let before = fake.world().requests;
     raise(&fake, &wish(3), &offers).await.unwrap();
-    assert_eq!(fake.world().requests, before + 4, "nothing to do is seen by one look");
+    assert_eq!(fake.world().requests, before + 4, "an idempotent rerun should only list each resource kind once");
     for seen in fake.world().log.iter().filter(|seen| seen.method == "POST" && seen.path == "/servers") {
         assert_eq!(
             seen.body["user_data"],
             format!("#cloud-config\n# {}\n", seen.body["name"].as_str().unwrap())
         );
-        assert!(seen.body.get("datacenter").is_none(), "gone from the API");
+        assert!(seen.body.get("datacenter").is_none(), "the Hetzner API no longer accepts `datacenter`");
     }
     down(&fake).await.unwrap();
     is_empty(&fake);
@@ -150,7 +150,7 @@ async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
         raise(&fake, &wish(3), &offers).await.unwrap();
         is_whole(&fake, 3);
         let made = fake.world().log.iter().filter(|seen| seen.method == "DELETE").count();
-        assert_eq!(made, 0, "nothing has to be undone");
+        assert_eq!(made, 0, "the rerun should not delete any resource");
         if !killed {
             break;
         }

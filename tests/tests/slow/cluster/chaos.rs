@@ -20,7 +20,7 @@ use crate::common::streams::{config, raise};
 #[test]
 #[ignore = "slow: make test-full"]
 fn three_nodes_started_simultaneously_form_one_meta_group() {
-    rounds("planted at once", (3, 20), |_, server| {
+    rounds("simultaneous start", (3, 20), |_, server| {
         let mut forest = Forest::new(server);
         for _ in 0..3 {
             forest.plant();
@@ -28,7 +28,7 @@ fn three_nodes_started_simultaneously_form_one_meta_group() {
         forest.until_well();
         let founder = forest.record()["founder"].as_str().unwrap().to_owned();
         forest.stop();
-        format!("one group, founded by {founder}")
+        format!("one meta group, bootstrapped by {founder}")
     });
 }
 
@@ -91,7 +91,7 @@ fn killed(victim: Victim) {
         forest.until_well();
         let mut publishers = vec![("orders", publisher)];
         // Replicated streams must not lose messages either.
-        until("a stream of three replicas is made", || {
+        until("a stream with three replicas is created", || {
             client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
         });
         raise(&client, &["orders"], 3);
@@ -100,12 +100,12 @@ fn killed(victim: Victim) {
         forest.until_well();
         let (mut count, mut gap) = (0, Duration::ZERO);
         for (name, publisher) in publishers {
-            until(&format!("{name} takes messages"), || (publisher.count() > 100).then_some(()));
+            until(&format!("stream {name} accepts messages"), || (publisher.count() > 100).then_some(()));
             let published = publisher.stop();
             let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, name).await });
             let lost: Vec<_> =
                 published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-            assert_eq!(lost, [&0; 0], "{victim:?}, round {seed}, {name}: acknowledged and gone");
+            assert_eq!(lost, [&0; 0], "{victim:?}, round {seed}, {name}: acknowledged messages were lost");
             count += published.acknowledged.len();
             gap = gap.max(published.longest_gap);
         }

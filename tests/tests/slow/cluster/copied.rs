@@ -59,11 +59,11 @@ impl Copy {
 
     /// Stops the agent as systemd would.
     fn stop(&mut self) {
-        let mut agent = self.agent.take().expect("it was started");
+        let mut agent = self.agent.take().expect("the clone's agent should have been started");
         let children = format!("/proc/{0}/task/{0}/children", agent.id());
         let child = fs::read_to_string(children).unwrap().trim().parse().unwrap();
         process::signal(child, Signal::TERM);
-        until("the copy has ended", || agent.try_wait().unwrap());
+        until("the clone's agent has exited", || agent.try_wait().unwrap());
     }
 }
 
@@ -71,7 +71,7 @@ impl Drop for Copy {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = fs::read_to_string(self.files.path().join("agent.log")).unwrap_or_default();
-            eprintln!("--- the copy's agent:\n{log}");
+            eprintln!("--- log of the clone's agent:\n{log}");
         }
     }
 }
@@ -100,17 +100,17 @@ fn clone_and_original_both_report_the_id_conflict_without_flapping() {
     original.start();
     original.until_pass();
     copy.start();
-    until_value("the copy says so", || copy.check("registry:entry"), |check| names(check, &one));
-    until_value("the original says so", || original.check("registry:entry"), |check| names(check, &two));
+    until_value("the clone reports the id conflict", || copy.check("registry:entry"), |check| names(check, &one));
+    until_value("the original reports the id conflict", || original.check("registry:entry"), |check| names(check, &two));
     // The clone must not start a second server with the same name.
-    until_value("it has none", || copy.check("engine:process"), |check| check["reason"] == "id_conflict");
-    until_value("its own goes on", || original.check("engine:process"), |check| check["status"] == "pass");
+    until_value("the clone refuses to start an engine", || copy.check("engine:process"), |check| check["reason"] == "id_conflict");
+    until_value("the original's engine keeps running", || original.check("engine:process"), |check| check["status"] == "pass");
     let stands = fs::read(&registry).unwrap();
     for _ in 0..10 {
-        until_value("the copy says so still", || copy.check("registry:entry"), |check| names(check, &one));
-        until_value("and the original", || original.check("registry:entry"), |check| names(check, &two));
+        until_value("the clone still reports the id conflict", || copy.check("registry:entry"), |check| names(check, &one));
+        until_value("the original still reports the id conflict", || original.check("registry:entry"), |check| names(check, &two));
     }
-    assert_eq!(fs::read(&registry).unwrap(), stands, "nothing flips");
+    assert_eq!(fs::read(&registry).unwrap(), stands, "the registry entry should not flap");
 
     copy.stop();
     original.until_pass();
@@ -118,7 +118,7 @@ fn clone_and_original_both_report_the_id_conflict_without_flapping() {
     // Once nothing responds at the old address, the clone is treated as the node with a new address.
     assert_eq!(original.stop(), Some(0));
     copy.start();
-    until_value("it is the node now", || copy.check("engine:process"), |check| check["status"] == "pass");
-    until_value("its entry stands", entry, |entry| entry["ip"] == *two);
+    until_value("the clone starts an engine", || copy.check("engine:process"), |check| check["status"] == "pass");
+    until_value("the registry entry has the clone's address", entry, |entry| entry["ip"] == *two);
     copy.stop();
 }

@@ -44,11 +44,11 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     let before = publisher.count();
     // The engines restart one at a time, so each gets its own timeout.
     for well in 1..=3 {
-        until(&format!("messages are acknowledged again, and {well} do not complain"), || {
+        until(&format!("messages are acknowledged again and {well} nodes are healthy"), || {
             let answers = |at: &usize| http::get((forest.nodes[*at].ip, 8222).into(), "/varz").is_ok();
             let away: Vec<_> = (0..3).filter(|at| !answers(at)).collect();
             // Probe again, because the first server may have come back before the second was probed.
-            assert!(away.len() < 2 || away.iter().any(answers), "away at once: {away:?}");
+            assert!(away.len() < 2 || away.iter().any(answers), "several servers were down at once: {away:?}");
             let passes = |node: &&Node| node.health()["status"] == "pass";
             let are_well = forest.nodes.iter().filter(passes).count() >= well;
             (are_well && (well < 3 || publisher.count() >= before + 50)).then_some(())

@@ -28,7 +28,7 @@ fn registry_change_is_applied_before_the_next_poll() {
     let new = node.registry.with_extension("new");
     fs::write(&new, registry.to_string()).unwrap();
     fs::rename(&new, &node.registry).unwrap();
-    until("the engine is told of its peer", || {
+    until("the engine's config has a route to the new peer", || {
         let config = fs::read_to_string(node.path("run/nats-server.conf")).unwrap();
         config.contains("@127.0.0.9:6222").then_some(())
     });
@@ -86,7 +86,7 @@ fn forest_restarts_while_the_share_is_unavailable() {
     for count in [1, 3] {
         let mut forest = Forest::grown(&server, count);
         // A node with an outdated cached record would expect a witness that has since been removed.
-        until("all keep the record as it is now", || {
+        until("every node has cached the current cluster record", || {
             let shared = fs::read(forest.share.path().join("share/secrets/grove.json")).ok()?;
             let keeps =
                 |node: &Node| fs::read(node.path("state/secrets.json")).is_ok_and(|kept| kept == shared);
@@ -140,7 +140,7 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     }
     let before = publisher.count();
     until("messages are acknowledged", || (publisher.count() > before + 50).then_some(()));
-    let page = until("the page tells of the share and of the stream", || {
+    let page = until("the web page shows the hung share and the stream", || {
         let page = forest.nodes[0].get("/")?.body;
         (page.matches("registry_hung").count() >= 3 && page.contains(">ORDERS<")).then_some(page)
     });
@@ -151,7 +151,7 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     share.resume();
     let acknowledged = publisher.stop().acknowledged;
     let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "ORDERS").await });
-    assert!(acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
+    assert!(acknowledged.iter().all(|number| kept.contains(number)), "an acknowledged message was lost");
     forest.until_well();
     forest.stop();
 }
@@ -163,7 +163,7 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
     for node in &forest.nodes {
         // Retry, because a node that takes more than a second to respond is reported as unreachable.
         let told = until_value(
-            "all answer, and are well",
+            "/forest reports all nodes as reachable and healthy",
             || node.get("/forest").unwrap().json(),
             |told| told["silent"] == serde_json::json!([]) && told["status"] == "pass",
         );
@@ -178,12 +178,12 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
     lost.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
     // The endpoint may return a cached result at first.
     until_value(
-        "the silent one is named",
+        "/forest lists the killed node as unreachable",
         || forest.nodes[2].get("/forest").unwrap().json(),
         |told| told["silent"] == serde_json::json!(["grove-node-2"]) && told["status"] == "warn",
     );
     until_value(
-        "the leader misses it",
+        "the nats:jetstream check reports the killed node as not current",
         || forest.nodes[0].check("nats:jetstream"),
         |check| {
             let output = check["output"].as_str().unwrap_or_default();
@@ -206,7 +206,7 @@ fn stale_witness_is_peer_removed_when_no_server_remembers_its_name() {
     let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
     let mut ghost = forest.start_server(&format!("w-{}-1", other.id));
     for node in &forest.nodes {
-        until_value("it is counted", || node.check("nats:jetstream"), |check| check["observedValue"] == 4);
+        until_value("the stale witness is in the meta group", || node.check("nats:jetstream"), |check| check["observedValue"] == 4);
     }
     let engines = forest.engine_pids();
     for pid in &engines {

@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::common::chaos::{Victim, kill, rounds};
 use crate::common::cluster::Forest;
 
-/// Creates a forest whose registry announces three founders, as morpheus would, and starts `come` of them.
+/// Creates a forest whose registry announces three founders, as morpheus would, and starts `started_nodes` of them.
 fn announced(server: &Path, come: usize) -> Forest {
     let mut forest = Forest::new(server);
     let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));
@@ -37,7 +37,7 @@ fn has_fallen_back(forest: &Forest) -> bool {
 fn three_nodes_that_start_in_time_bootstrap_without_a_witness() {
     let server = nats::server();
     // Retry, because the nodes can miss the deadline if the machine stalls for a few seconds.
-    let mut forest = until("three come in time", || {
+    let mut forest = until("three nodes bootstrap without falling back to a witness", || {
         let forest = announced(&server, 3);
         forest.until_well();
         (!has_fallen_back(&forest)).then_some(forest)
@@ -62,7 +62,7 @@ fn founder_falls_back_to_a_witness_and_reports_it_when_a_node_is_missing() {
 #[ignore = "slow: make test-full"]
 fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
     let mut forest = announced(&nats::server(), 1);
-    until("it has founded", || forest.record()["founder"].as_str().map(drop));
+    until("the founder has bootstrapped the forest", || forest.record()["founder"].as_str().map(drop));
     let taken = [2, 3].map(|n| {
         let mut other =
             node(&format!("grove-node-{n}"), &forest.server).registry(forest.registry()).prepare();
@@ -71,7 +71,7 @@ fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
         forest.nodes.push(other);
         port
     });
-    until("the founder has a leader", || forest.nodes[0].health()["leader"].as_str().map(drop));
+    until("the founder reports a meta leader", || forest.nodes[0].health()["leader"].as_str().map(drop));
     assert!(has_fallen_back(&forest));
     drop(taken);
     forest.until_well();
@@ -81,7 +81,7 @@ fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn bootstrap_forms_one_meta_group_despite_random_kills() {
-    rounds("founding", (2, 20), |seed, server| {
+    rounds("bootstrap", (2, 20), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut forest = announced(server, 3);
         let told = [(); 3].map(|()| {
@@ -92,6 +92,6 @@ fn bootstrap_forms_one_meta_group_despite_random_kills() {
         });
         forest.until_well();
         forest.stop();
-        format!("one group; killed: {}", told.join(", "))
+        format!("one meta group; killed: {}", told.join(", "))
     });
 }

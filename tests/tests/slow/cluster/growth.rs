@@ -58,7 +58,7 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
     forest.until_well();
 
     let published = publisher.stop();
-    until("the reader has taken all", || (reader.missing(&published.acknowledged) == 0).then_some(()));
+    until("the reader has consumed all acknowledged messages", || (reader.missing(&published.acknowledged) == 0).then_some(()));
     reader.stop();
     forest.nodes.iter().for_each(until_went_on);
     let kept = client.run(|js| async move {
@@ -69,7 +69,7 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
         numbers(&js, "orders").await
     });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "acknowledged and gone");
+    assert_eq!(lost, [&0; 0], "acknowledged messages were lost");
     assert!(published.acknowledged.len() > 100);
     println!(
         "{}: {} acknowledged, longest gap {:?}",

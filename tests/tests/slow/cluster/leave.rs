@@ -150,9 +150,9 @@ fn there_and_back(server: &Path, most: usize) {
     let published = publisher.stop();
     let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "acknowledged and gone");
+    assert_eq!(lost, [&0; 0], "acknowledged messages were lost");
     until_value(
-        "the reader has taken all",
+        "the reader has consumed all acknowledged messages",
         || {
             let reader = client.run(|js| async move {
                 let mut reader = js

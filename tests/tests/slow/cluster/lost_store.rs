@@ -19,12 +19,12 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     // Every running node restores its identity files, whether it is the founder or joined later.
     let marks = |node: &Node| ["jetstream/forest-store.json", "state/store.json"].map(|name| node.path(name));
     forest.nodes.iter().flat_map(marks).for_each(|file| fs::remove_file(file).unwrap());
-    until("all are marked", || forest.nodes.iter().flat_map(marks).all(|file| file.exists()).then_some(()));
+    until("every node has rewritten its store identity files", || forest.nodes.iter().flat_map(marks).all(|file| file.exists()).then_some(()));
 
     // The meta leader places the stream's only replica, so find the node that has it.
     let at = |forest: &Forest| {
         let holds = |node: &Node| node.path("jetstream/jetstream/$G/streams/ORDERS").exists();
-        forest.nodes.iter().position(holds).expect("one node has it")
+        forest.nodes.iter().position(holds).expect("one node should store the stream")
     };
     furnish(&forest.nodes[0], "ORDERS");
     let at = at(&forest);
@@ -35,7 +35,7 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     node.start();
     let check = node.until_reason("engine:process", "store_missing");
     assert!(check["output"].as_str().unwrap().contains("--accept-empty-store"), "{check:#}");
-    assert!(!data.exists(), "nothing is made in its place");
+    assert!(!data.exists(), "the agent should not create an empty store");
 
     let output = node.run(&["restart", "--accept-empty-store", "--json"]);
     let told: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -55,7 +55,7 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     node.start();
     node.until_reason("engine:process", "store_other");
     drop(volume);
-    until_value("the present one serves again", || node.health(), |health| health["status"] == "pass");
+    until_value("the node is healthy again on its current store", || node.health(), |health| health["status"] == "pass");
     forest.until_well();
     forest.stop();
 }

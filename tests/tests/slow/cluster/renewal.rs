@@ -51,7 +51,7 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     let stood = routes(&forest);
     for _ in 0..rounds(1, 10) {
         for (node, before) in forest.nodes.iter().map(|node| (node, certificate(node))).collect::<Vec<_>>() {
-            until_value("its certificate is renewed", || certificate(node), |now| *now != before);
+            until_value("the node's certificate is renewed", || certificate(node), |now| *now != before);
         }
     }
     // Each pair of servers has several routes, and some may have been opened after the first snapshot.
@@ -59,7 +59,7 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     let published = publisher.stop();
     let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
     assert_eq!(published.sent, published.acknowledged.len());
-    assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "a message is lost");
+    assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "an acknowledged message was lost");
     // A restarted server presents its latest certificate and is accepted.
     process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
     forest.until_well();
@@ -70,7 +70,7 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
 fn faketime() -> PathBuf {
     let places = fs::read_dir("/usr/lib").unwrap().flatten();
     let found = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
-    found.expect("libfaketime: make test-system installs it")
+    found.expect("libfaketime should be installed; run make test-system")
 }
 
 /// Starts a node whose agent reads its clock offset from the file `clock`.
@@ -99,7 +99,7 @@ fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
     for (told, off) in [("-23h", -23..=-22), ("+23h", 22..=23), ("+0", 0..=0)] {
         let before = routes(&forest);
         fs::write(&clock, told).unwrap();
-        until("the agent goes by that", || off.contains(&hours(&forest.nodes[1])).then_some(()));
+        until("the agent uses the shifted clock", || off.contains(&hours(&forest.nodes[1])).then_some(()));
         forest.until_well();
         assert!(routes(&forest).is_superset(&before), "{told}: a route was closed");
         process::signal(forest.nodes[1].engine_pid(), Signal::KILL);

@@ -42,9 +42,9 @@ fn store_of_100_mb_is_imported_and_another_node_can_join() {
     whole(&old, &before, WHOLE);
     old.until_pass();
     assert_eq!(told["kept_at"], kept(&old).to_str().unwrap());
-    assert_eq!(names(&kept(&old).join("$G/streams")), files, "the old store is there");
-    assert!(!old.path("jetstream/take-over").exists(), "the snapshots are gone");
-    assert_eq!(done(&old, &[]), told, "asked again, it tells the same");
+    assert_eq!(names(&kept(&old).join("$G/streams")), files, "the original store should be kept");
+    assert!(!old.path("jetstream/take-over").exists(), "the snapshots should be deleted");
+    assert_eq!(done(&old, &[]), told, "repeating the import should print the same result");
     forest.nodes.push(old);
     forest.plant();
     forest.until_well();
@@ -55,7 +55,7 @@ fn store_of_100_mb_is_imported_and_another_node_can_join() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn import_resumes_when_rerun_after_random_kills() {
-    rounds("a take-over", (3, 30), |seed, server| {
+    rounds("store import with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let forest = Forest::new(server);
         let (mut old, before) = old_node(&forest, SMALL);
@@ -72,7 +72,7 @@ fn import_resumes_when_rerun_after_random_kills() {
             child.kill().unwrap();
             let output = child.wait_with_output().unwrap();
             let said = String::from_utf8_lossy(&output.stderr);
-            assert_ne!(output.status.code(), Some(1), "only a kill ends it: {said}");
+            assert_ne!(output.status.code(), Some(1), "the import failed before it was killed: {said}");
             let ended = output.status;
             let journal = fs::read(old.path("state/take-over.json")).unwrap_or_default();
             let journal: Value = serde_json::from_slice(&journal).unwrap_or_default();
@@ -111,7 +111,7 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
         check["reason"] == "taking_over"
             && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams are restored"))
     };
-    until_value("health tells of it", || old.check("nats:jetstream"), says);
+    until_value("/health reports the import's progress", || old.check("nats:jetstream"), says);
     let told = done(&old, &["--leave-behind", "orders"]);
     assert_eq!(told["left_behind"], Value::from(vec!["orders"]));
     theirs.run(|js| async move {
@@ -156,7 +156,7 @@ fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
     begin_again();
     refused(&old, &[], "take_over_conflict");
     // Consumers are restored shortly after their stream.
-    until_value("it is restored once more", || theirs.run(contents), |now| now["orders"] == before["orders"]);
+    until_value("the stream is restored again", || theirs.run(contents), |now| now["orders"] == before["orders"]);
     // Once a client has written to the stream, the import leaves the stream and its consumers alone.
     begin_again();
     theirs.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });

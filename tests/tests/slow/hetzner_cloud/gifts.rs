@@ -14,8 +14,8 @@ use serde_json::json;
 use crate::common::cloud::{behind, nothing_is_left, well};
 use crate::common::schema::check as fits;
 
-const VALUE: &str = "gift-of-the-laptop";
-const YAML: &str = "# gift-of-forest.yaml\ntreehouses: {}\n";
+const VALUE: &str = "canary-of-the-cli";
+const YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
 
 /// Returns the names of the processes that have the value in their environment.
 fn programs_with_it() -> Vec<String> {
@@ -44,17 +44,17 @@ fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
     let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     let dry = said(given(&mut plant).arg("--dry-run")).exits(0);
-    assert!(dry.out.contains("- KEY") && !dry.out.contains("gift-of"), "{}", dry.out);
+    assert!(dry.out.contains("- KEY") && !dry.out.contains("canary-of"), "{}", dry.out);
     let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     let planted = said(given(&mut plant)).exits(0);
-    assert!(!format!("{planted:?}").contains("gift-of"));
+    assert!(!format!("{planted:?}").contains("canary-of"));
     let told: String = cloud.api.world().log.iter().map(|seen| seen.body.to_string()).collect();
     assert!(
-        told.contains("path: forest.yaml") && !told.contains("gift-of"),
-        "the provider is told of it: {told}"
+        told.contains("path: forest.yaml") && !told.contains("canary-of"),
+        "user data should have the file's path but no secret: {told}"
     );
-    assert!(!cloud.registry().to_string().contains("gift-of"));
+    assert!(!cloud.registry().to_string().contains("canary-of"));
     let programs = programs_with_it();
     assert!(!programs.is_empty() && !programs.iter().any(|name| name == "forest-agent"), "{programs:?}");
 
@@ -63,7 +63,7 @@ fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
     assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
     said(laptop.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).exits(0);
     let check = || laptop.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
-    until_value("the node says that it waits for a restart", check, |checks| {
+    until_value("the node reports engine_restart_needed", check, |checks| {
         checks["engine:process"][0]["reason"] == "engine_restart_needed"
     });
     laptop.run(&["teardown", "grove", "--yes"]).exits(0);

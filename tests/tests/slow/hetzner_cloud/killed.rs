@@ -67,11 +67,11 @@ fn plant_and_teardown_complete_when_rerun_after_a_kill() {
         }
         said(&mut teardown(&laptop)).exits_or(0, "forest_unknown");
         nothing_is_left(&cloud);
-        until("no machine is left", || (cloud.standing() == 0).then_some(()));
+        until("all machines are destroyed", || (cloud.standing() == 0).then_some(()));
         calls += stride;
     }
     let [plants, teardowns] = ends;
-    println!("killed after every {stride}. of {plants} calls of plant, {teardowns} of teardown");
+    println!("killed every {stride} API calls; plant makes {plants}, teardown {teardowns}");
     assert!(plants >= 10 && teardowns >= 5, "{ends:?} calls");
 }
 
@@ -85,7 +85,7 @@ fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
         cloud.api.inject(Rule::on("POST", meet, Fault::Hold).always());
         let started = [&one, &other].map(|laptop| Started::new(&mut command(laptop)));
         let due = before + calls;
-        until("both are at it", || (cloud.api.world().count("POST", meet) >= due).then_some(()));
+        until("both commands have sent their requests", || (cloud.api.world().count("POST", meet) >= due).then_some(()));
         cloud.api.world().rules.clear();
         started.map(|command| ended(command).exits(0))
     };
@@ -106,14 +106,14 @@ fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
 fn ctrl_c_keeps_the_servers_and_prints_how_to_resume_or_tear_down() {
     let (cloud, laptop) = behind(Behind::Nothing);
     let child = Started::new(&mut plant(&laptop));
-    until("it waits for its machines", || {
+    until("both servers are running", || {
         let world = cloud.api.world();
         let servers = world.all("servers");
         (servers.len() == 2 && servers.iter().all(|server| server["status"] == "running")).then_some(())
     });
     signal(child.id(), Signal::INT);
     let interrupted = ended(child);
-    assert_eq!(interrupted.code, None, "it ends by the signal, which is what a shell goes by");
+    assert_eq!(interrupted.code, None, "the CLI should die from SIGINT so that the shell sees the interrupt");
     let interrupted = interrupted.json();
     fits("error", &interrupted);
     assert_eq!(interrupted["error"]["reason"], "interrupted");

@@ -93,7 +93,7 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
         report
     };
     let seen = grow(&["--json"]);
-    assert_eq!((&seen["cpu_high"], &seen["added"]), (&json!(true), &json!([])), "nobody was asked");
+    assert_eq!((&seen["cpu_high"], &seen["added"]), (&json!(true), &json!([])), "grow without --auto should add no node");
     assert_eq!(seen["reasons"][0], "the average load, 95 % CPU, is above 80 %");
     assert_eq!(grow(&["--auto"])["added"], json!(["grove-node-2"]));
     cloud.register("grove");

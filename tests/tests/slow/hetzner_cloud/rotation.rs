@@ -24,7 +24,7 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     let (cloud, laptop) = behind(Behind::Machine);
     let planted = laptop.plant(&nats::server(), &["medium", "--name", "grove", "--json"]);
     forest_tests::cloud::laptop::said(&mut { planted }).exits(0);
-    until("the forest is well", || {
+    until("the forest is healthy", || {
         (laptop.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
     let old = record(&cloud);
@@ -39,11 +39,11 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     let new = record(&cloud);
     assert_eq!((new.progress().epoch, new.is_rotating), (1, false));
     assert!(new.route != old.route && new.sys != old.sys);
-    assert_eq!(files_with(&cloud.share(), &old_ones), [""; 0], "on the share");
+    assert_eq!(files_with(&cloud.share(), &old_ones), [""; 0], "an old password remains on the share");
     cloud.each_machine(|machine| {
-        assert_eq!(files_with(machine.disk(), &old_ones), [""; 0], "on a node");
+        assert_eq!(files_with(machine.disk(), &old_ones), [""; 0], "an old password remains on a node");
     });
-    until("the forest is well", || {
+    until("the forest is healthy", || {
         (laptop.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
     laptop.run(&["teardown", "grove", "--yes"]).exits(0);

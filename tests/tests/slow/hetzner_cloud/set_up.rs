@@ -49,25 +49,25 @@ fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
     let newcomer = Newcomer::new(&cloud, &laptop);
     let asked = newcomer.run(&["init", "cloud"]).exits(2);
     assert!(asked.err.contains("bx11 (1 TB) in fsn1, 3.20 EUR a month"), "{asked:?}");
-    assert_eq!(newcomer.boxes(), [Value::Null; 0], "nothing is ordered unasked");
+    assert_eq!(newcomer.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
 
     newcomer.run(&["init", "cloud", "--yes"]).exits(0);
-    let [ordered] = &newcomer.boxes()[..] else { panic!("one box") };
+    let [ordered] = &newcomer.boxes()[..] else { panic!("expected exactly one Storage Box") };
     assert_eq!(ordered["labels"], json!({"managed-by": "morpheus"}));
     assert_eq!(ordered["protection"]["delete"], true);
     let config = fs::read_to_string(laptop.path(CONFIG)).unwrap();
-    assert!(config.contains("# Nodes have IPv6"), "the comments are there still");
-    let [own] = &newcomer.accounts()[..] else { panic!("one account") };
-    assert_eq!(own["home_directory"], "morpheus", "the laptop cannot open all else of the box");
+    assert!(config.contains("# Nodes have IPv6"), "the config's comments should be preserved");
+    let [own] = &newcomer.accounts()[..] else { panic!("expected exactly one subaccount") };
+    assert_eq!(own["home_directory"], "morpheus", "the CLI's subaccount should be confined to its directory");
     assert!(config.contains(own["username"].as_str().unwrap()), "{config}");
     newcomer.run(&["init", "cloud", "--yes"]).exits(1);
 
     newcomer.bare(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
     // Under load, a healthy node may briefly report a warning.
-    until_value("all are well", || newcomer.run(&["status", "grove"]), |said| said.code == Some(0));
-    assert_eq!(newcomer.accounts().len(), 4, "each node has one as well");
+    until_value("all nodes are healthy", || newcomer.run(&["status", "grove"]), |said| said.code == Some(0));
+    assert_eq!(newcomer.accounts().len(), 4, "the CLI and each node should have a subaccount");
     newcomer.run(&["teardown", "grove", "--yes"]).exits(0);
-    assert_eq!(newcomer.boxes().len(), 1, "it is the person's, and bears the next forest");
+    assert_eq!(newcomer.boxes().len(), 1, "teardown should keep the Storage Box");
     assert_eq!(newcomer.accounts(), std::slice::from_ref(own));
 }
 
@@ -111,7 +111,7 @@ fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     assert!(asked.err.contains("switch on WebDAV, SMB, external reachability"), "{asked:?}");
     assert_eq!(newcomer.boxes()[0]["access_settings"]["webdav_enabled"], false);
     run(&["--yes"]).exits(0);
-    let [found] = &newcomer.boxes()[..] else { panic!("no other is ordered") };
-    assert_eq!(found["access_settings"]["ssh_enabled"], false, "what is not needed stays as it is");
+    let [found] = &newcomer.boxes()[..] else { panic!("expected only the existing Storage Box") };
+    assert_eq!(found["access_settings"]["ssh_enabled"], false, "SSH access should stay disabled");
     assert_eq!(found["protection"]["delete"], false);
 }

@@ -21,7 +21,7 @@ fn grove() -> (Cloud, Laptop) {
     cloud.open_to(&laptop);
     // The witness leaves once there are enough nodes.
     until_value(
-        "the three are one cluster",
+        "the meta group has three members",
         || laptop.run(&["status", "grove", "--json"]).json(),
         |status| {
             let nodes = status["nodes"].as_array().unwrap();
@@ -35,7 +35,7 @@ fn grove() -> (Cloud, Laptop) {
 #[track_caller]
 fn consists_of(cloud: &Cloud, laptop: &Laptop, nodes: &[&str]) -> Value {
     let status = until_value(
-        "all are well",
+        "all nodes are healthy",
         || laptop.run(&["status", "grove", "--json"]).json(),
         |status| status["status"] == "pass",
     );
@@ -75,12 +75,12 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     assert!(failed["error"]["message"].as_str().unwrap().contains("run it again"), "{failed:#}");
     assert_eq!(cloud.api.world().all("servers").len(), 3);
     let orphans = laptop.run(&["status", "grove", "--json"]).json()["orphans"].clone();
-    assert_eq!(orphans, json!([{"kind": "server", "id": "grove-node-1"}]), "it has left");
+    assert_eq!(orphans, json!([{"kind": "server", "id": "grove-node-1"}]), "the removed node's server should be an orphan");
     let done = laptop.run(&shrink).exits(0).json();
     fits("action", &done);
     assert_eq!((names(&done), &done["nodes"][0]["status"]), (vec!["grove-node-1"], &json!("removed")));
     consists_of(&cloud, &laptop, &["grove-node-2", "grove-node-3"]);
-    assert_eq!(opens(&cloud, &laptop, &known), "401", "its password ends with its node");
+    assert_eq!(opens(&cloud, &laptop, &known), "401", "the removed node's account should be revoked");
     laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
     cloud.open_to(&laptop);
     consists_of(&cloud, &laptop, &["grove-node-2", "grove-node-3", "grove-node-4"]);

@@ -28,7 +28,7 @@ fn grove() -> (Cloud, Laptop, String) {
 #[track_caller]
 fn engines(laptop: &Laptop) -> Vec<Value> {
     let status = until_value(
-        "all are well",
+        "all nodes are healthy",
         || laptop.run(&["status", "grove", "--json"]).json(),
         |status| status["status"] == "pass",
     );

@@ -57,7 +57,7 @@ fn repair_replaces_lost_binaries_with_the_named_ones() {
     let repaired = laptop.done(&[&["grow", "grove", "--repair"], &options(&replacements)[..]].concat());
     schema::check("grow", &repaired);
     // The node that kept running gets the new binaries too, and reports that its server needs a restart.
-    until("it is told", || {
+    until("status reports engine_restart_needed", || {
         let status = laptop.run(&["status", "grove"]).1.to_string();
         status.contains("engine_restart_needed").then_some(())
     });

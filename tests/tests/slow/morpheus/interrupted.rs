@@ -43,7 +43,7 @@ fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn shrink_completes_without_data_loss_after_repeated_kills() {
-    rounds("a shrink", (3, 30), |seed, _| {
+    rounds("shrink with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
         let laptop = Laptop::new();
         laptop.done(&["plant", "local", "medium", "--name", "grove"]);
@@ -80,7 +80,7 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
 fn upgrade_completes_without_data_loss_after_repeated_kills() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
-    rounds("an upgrade", (3, 30), |seed, _| {
+    rounds("upgrade with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut laptop = Laptop::new();
         laptop.engine.clone_from(old);
@@ -109,7 +109,7 @@ fn upgrade_completes_without_data_loss_after_repeated_kills() {
             }
         }
         // A node whose server was killed may have to come back first.
-        until("it comes to its end", || (laptop.run(&upgrade).0 == Some(0)).then_some(()));
+        until("the upgrade succeeds", || (laptop.run(&upgrade).0 == Some(0)).then_some(()));
         assert_eq!(laptop.members("grove"), names("grove", 1..=3));
         let versions = laptop.versions("grove");
         assert!(versions.iter().all(|version| version == nats::NEWEST_VERSION), "{versions:?}");

@@ -108,7 +108,7 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     watch.presses("q");
     let (status, shown) = watch.ended();
     assert_eq!(status.code(), Some(0), "{shown}");
-    assert!(shown.contains("\u{1b}[?1049l"), "the screen of before is back: {shown:?}");
+    assert!(shown.contains("\u{1b}[?1049l"), "watch should leave the alternate screen: {shown:?}");
     laptop.done(&["teardown", "grove"]);
 }
 

@@ -44,7 +44,7 @@ fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them()
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
     // The nodes may not have detected the deletion yet.
     let is_back = |members: &Value| *members == before["members"];
-    until_value("the record is back", || laptop.recorded()["members"].clone(), is_back);
+    until_value("the forest record is restored", || laptop.recorded()["members"].clone(), is_back);
     assert_eq!(laptop.serving(), agents);
     assert_eq!(credentials(), known);
 
@@ -64,7 +64,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     let old = laptop.registry_files().map(|file| fs::read(file).unwrap());
     laptop.done(&["shrink", "grove", "grove-node-3"]);
-    until("the nodes have seen it", || {
+    until("node 1 has cached the registry without the removed node", || {
         let kept = laptop.state.path().join("morpheus/local/forests/grove/grove-node-1/state/registry.json");
         let kept: Value = serde_json::from_slice(&fs::read(kept).ok()?).ok()?;
         (kept["forests"]["grove"]["members"].as_array()?.len() == 2).then_some(())
@@ -76,7 +76,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     laptop.well("grove", 2);
     // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_right = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);
-    let record = until_value("the record is right again", || laptop.recorded(), is_right);
+    let record = until_value("the forest record is repaired", || laptop.recorded(), is_right);
     assert!(record["removed"]["grove-node-3"].is_string(), "{record:#}");
     laptop.done(&["teardown", "grove"]);
 }

@@ -63,17 +63,17 @@ fn routes(monitors: &[SocketAddr]) -> BTreeMap<SocketAddr, Vec<u64>> {
     monitors.iter().map(of).collect()
 }
 
-/// Returns whether the server at cluster address `at` accepts a route handshake with these credentials.
+/// Returns whether the server at `address` (its route port) accepts a route handshake with these credentials.
 fn takes_route(at: SocketAddr, record: &Record, credentials: &Credentials) -> bool {
     // Retry, because the server's authentication timeout is two seconds and either side may be descheduled for longer.
-    until(&format!("{at} says whether it takes a route"), || answer_to_route(at, record, credentials))
+    until(&format!("{at} accepts or rejects the route"), || answer_to_route(at, record, credentials))
 }
 
 /// Attempts one route handshake. Returns `None` if the result is inconclusive.
 fn answer_to_route(at: SocketAddr, record: &Record, credentials: &Credentials) -> Option<bool> {
     let mut stream = route::dial(at, record, PATIENCE).ok()?;
     let Credentials { user, password } = credentials;
-    let connect = json!({"verbose": false, "pedantic": false, "name": "nobody", "cluster": "grove", "user": user, "pass": password.expose()});
+    let connect = json!({"verbose": false, "pedantic": false, "name": "probe", "cluster": "grove", "user": user, "pass": password.expose()});
     stream.write_all(format!("CONNECT {connect}\r\nPING\r\n").as_bytes()).ok()?;
     for line in BufReader::new(stream).lines() {
         match line.ok()? {
@@ -89,7 +89,7 @@ fn answer_to_route(at: SocketAddr, record: &Record, credentials: &Credentials) -
 /// Returns whether the server accepts a client with these credentials.
 fn takes_client(at: SocketAddr, credentials: &Credentials) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    until(&format!("{at} says whether it takes a client"), || {
+    until(&format!("{at} accepts or rejects the client"), || {
         let Credentials { user, password } = credentials.clone();
         let options = async_nats::ConnectOptions::with_user_and_password(user, password.expose().to_owned());
         match runtime.block_on(options.connect(format!("nats://{at}"))) {
@@ -133,7 +133,7 @@ fn none_failed(publishers: Vec<Publisher>, what: &str) {
     let acknowledged = sum(|it| it.acknowledged.len());
     let gap = published.iter().map(|published| published.longest_gap).max().unwrap();
     println!(
-        "{what}: {sent} published, {acknowledged} acknowledged, {lost} lost at first, longest gap {gap:.1?}"
+        "{what}: {sent} published, {acknowledged} acknowledged, {lost} acks lost, longest gap {gap:.1?}"
     );
     assert_eq!(sent, acknowledged, "{what}: publishes failed");
     assert!(acknowledged > 10, "{what}: nothing was published");
@@ -145,15 +145,15 @@ fn none_failed(publishers: Vec<Publisher>, what: &str) {
 fn only_new_ones_hold(laptop: &Laptop, clients: &[SocketAddr], clusters: &[SocketAddr], old: &Record) {
     let new = laptop.record();
     for at in clients {
-        assert!(!takes_client(*at, &old.sys), "{at} takes the old user of the system account");
-        assert!(takes_client(*at, &new.sys), "{at} does not take the new one");
+        assert!(!takes_client(*at, &old.sys), "{at} accepts the old system account credentials");
+        assert!(takes_client(*at, &new.sys), "{at} rejects the new system account credentials");
     }
     for at in clusters {
-        assert!(!takes_route(*at, &new, &old.route), "{at} takes a route by the old password");
-        assert!(takes_route(*at, &new, &new.route), "{at} takes none by the new one");
+        assert!(!takes_route(*at, &new, &old.route), "{at} accepts the old route password");
+        assert!(takes_route(*at, &new, &new.route), "{at} rejects the new route password");
     }
     // The old route URLs can appear in a config file for a few milliseconds during a reload.
-    until("no file has the old ones", || laptop.files_with([&old.route, &old.sys]).is_empty().then_some(()));
+    until("no file contains the old passwords", || laptop.files_with([&old.route, &old.sys]).is_empty().then_some(()));
     for file in laptop.files_with([&new.route, &new.sys]) {
         // A temporary file may be gone by now.
         let Ok(found) = fs::metadata(&file) else { continue };
@@ -241,7 +241,7 @@ fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
         moment(Duration::from_millis(moments.random_range(20..1000)));
         let _ = command.kill();
         let left = laptop.record();
-        println!("round {round}: killed at {:?}, under way: {}", left.progress(), left.is_rotating);
+        println!("round {round}: killed at {:?}, in progress: {}", left.progress(), left.is_rotating);
         // Do not rerun a rotation that had already finished.
         if left.is_rotating || left.progress().epoch < round {
             laptop.done(&["rotate-secrets", "grove"]);
@@ -275,7 +275,7 @@ fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     laptop.members("grove");
     // The node goes down during the rotation.
     let mut command = laptop.start(&["rotate-secrets", "grove", "--timeout", "8"]);
-    until("a rotation has begun", || laptop.record().is_rotating.then_some(()));
+    until("the rotation has started", || laptop.record().is_rotating.then_some(()));
     laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
     assert_eq!(command.has_ended(), None);
     let output = command.ended();

@@ -19,11 +19,11 @@ fn two_local_forests_run_independently() {
     laptop.done(&["plant", "local", "medium", "--name", "grove"]);
     for node in laptop.done(&["status", "grove"])["nodes"].as_array().unwrap() {
         let group = &node["health"]["checks"]["nats:jetstream"][0]["observedValue"];
-        assert_eq!(*group, 3, "planted, it lives through the death of any node: {node:#}");
+        assert_eq!(*group, 3, "the meta group should have three members after plant: {node:#}");
     }
-    assert_eq!(laptop.done(&["status"])["forest_id"], "grove", "there is no other");
+    assert_eq!(laptop.done(&["status"])["forest_id"], "grove", "the only forest should be the default");
     laptop.done(&["plant", "local", "medium", "--name", "wood"]);
-    assert_eq!(laptop.run(&["status"]).0, Some(2), "there are two");
+    assert_eq!(laptop.run(&["status"]).0, Some(2), "with two forests, status should require a name");
     assert_eq!(laptop.members("grove"), names("grove", 1..=3));
     assert_eq!(laptop.members("wood"), names("wood", 1..=3));
     let (code, refused) = laptop.run(&["plant", "local", "small", "--name", "grove"]);
@@ -31,7 +31,7 @@ fn two_local_forests_run_independently() {
     let (code, _) = laptop.run(&["status", "grave"]);
     assert_eq!(code, Some(3));
     laptop.done(&["teardown", "grove"]);
-    assert_eq!(laptop.members("wood"), names("wood", 1..=3), "the other forest has not noticed");
+    assert_eq!(laptop.members("wood"), names("wood", 1..=3), "teardown should not affect the other forest");
     laptop.done(&["teardown", "wood"]);
     assert_eq!(laptop.processes(), []);
 }
@@ -71,13 +71,13 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     });
     let publisher = Publisher::start(at, "orders.new");
     for (answer, nodes) in [("n", 1), ("y", 2)] {
-        until("the load can be told", || {
+        until("grow reports high CPU load", || {
             let load = laptop.done(&["grow", "grove", "--threshold", "0"]);
             (load["cpu_high"] == true).then_some(())
         });
         // Retry, because there is no prompt if the server was idle during the second that it sampled.
         let words = ["grow", "grove", "--threshold", "0", "--timeout", "5m"];
-        let mut grow = until("a person is asked", || {
+        let mut grow = until("grow prompts for confirmation", || {
             let mut grow = Terminal::start(&mut laptop.plain(&words));
             grow.asks("add a node to grove? [y/N] ").then_some(grow)
         });
@@ -107,7 +107,7 @@ fn repair_restarts_a_forest_after_all_processes_are_killed() {
     for (pid, _) in laptop.processes() {
         signal(pid, Signal::KILL);
     }
-    until("all are dead", || laptop.processes().is_empty().then_some(()));
+    until("all processes of the forest have exited", || laptop.processes().is_empty().then_some(()));
     let (code, status) = laptop.run(&["status", "grove"]);
     assert_eq!(code, Some(4), "{status:#}");
     laptop.done(&["grow", "grove", "--repair"]);

@@ -59,7 +59,7 @@ fn messages(client: &Client) -> BTreeMap<&'static str, u64> {
 #[track_caller]
 fn all_are_there(client: &Client, when: &str) {
     let whole = BTreeMap::from(STREAMS.map(|(name, ..)| (name, MESSAGES)));
-    until_value(&format!("all messages are there: {when}"), || messages(client), |found| *found == whole);
+    until_value(&format!("all messages are readable ({when})"), || messages(client), |found| *found == whole);
 }
 
 /// Plants a forest on version `from`, switches it to `to`, checks the data, and returns a summary.
@@ -88,7 +88,7 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
     let told = match from.followed_by(to) {
         Succession::Upward => {
             succeeds(upgrade(new, &[]), to);
-            "all kept".to_owned()
+            "no message lost".to_owned()
         }
         Succession::Downward(_) => {
             is_refused(upgrade(new, &[]), "--downgrade");
@@ -105,7 +105,7 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
             // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
             succeeds(upgrade(new, &[]), to);
             succeeds(upgrade(old, &[]), from);
-            "refused; with --downgrade not while a stream needs the newer one, then done, and forward again; all kept"
+            "refused until --downgrade and no stream needs the newer server; no message lost"
                 .to_owned()
         }
     };

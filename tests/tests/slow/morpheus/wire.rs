@@ -91,12 +91,12 @@ fn renew(laptop: &Laptop, node: &str) {
     let read = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
     // Kill the node first, because a running agent would restore the file from memory.
     laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
-    until("they are gone", || laptop.of_node(node).is_empty().then_some(()));
+    until("the node's processes have exited", || laptop.of_node(node).is_empty().then_some(()));
     let mut held = read();
     held["since"] = "2020-01-01T00:00:00Z".into();
     fs::write(&file, held.to_string()).unwrap();
     laptop.done(&["grow", "grove", "--repair"]);
-    until("it has another certificate", || (read()["certificate"] != held["certificate"]).then_some(()));
+    until("the node has a new certificate", || (read()["certificate"] != held["certificate"]).then_some(()));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn ca_rotation_resumes_after_being_killed_at_any_moment() {
         laptop.done(&["rotate-secrets", "grove", "--ca"]);
         let published = publisher.stop();
         acknowledged += u64::try_from(published.acknowledged.len()).unwrap();
-        assert!(stored(&laptop)[0] >= acknowledged, "round {round}: of {acknowledged}");
+        assert!(stored(&laptop)[0] >= acknowledged, "round {round}: fewer than the {acknowledged} acknowledged messages are stored");
         assert_eq!(encrypts(&laptop), [true; 3], "round {round}");
     }
     laptop.done(&["teardown", "grove"]);
@@ -161,7 +161,7 @@ fn encrypts(laptop: &Laptop) -> Vec<bool> {
     nodes.iter().map(|node| node["health"]["encrypts"].as_bool().unwrap()).collect()
 }
 
-/// Returns whether the server at cluster address `at` accepts a certificate signed by `authority`.
+/// Returns whether the server at `address` (its route port) accepts a certificate signed by `ca`.
 fn takes(at: SocketAddr, record: &Record, authority: Authority) -> bool {
     let record = Record { authority: Some(authority), ..record.clone() };
     let mut stream = route::dial(at, &record, PATIENCE).unwrap();
@@ -178,16 +178,16 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     let (old, pids) = (laptop.record(), laptop.engines());
     // An interrupted rotation without `--ca` is completed first.
     let mut command = laptop.start(&["rotate-secrets", "grove"]);
-    until("a rotation has begun", || laptop.record().is_rotating.then_some(()));
+    until("the rotation has started", || laptop.record().is_rotating.then_some(()));
     let _ = command.kill();
     laptop.done(&["rotate-secrets", "grove", "--ca"]);
     laptop.went_on(&pids);
     let new = laptop.record();
     let (before, now) = (old.authority.unwrap(), new.authority.clone().unwrap());
     for at in laptop.addresses("grove", 6222) {
-        until(&format!("{at} takes the new authority"), || takes(at, &new, now.clone()).then_some(()));
+        until(&format!("{at} accepts the new CA"), || takes(at, &new, now.clone()).then_some(()));
         let stolen = Authority { key: before.key.clone(), ..now.clone() };
-        assert!(!takes(at, &new, stolen), "{at} takes what the old authority signs");
+        assert!(!takes(at, &new, stolen), "{at} accepts a certificate signed by the old CA");
     }
     laptop.done(&["teardown", "grove"]);
 }

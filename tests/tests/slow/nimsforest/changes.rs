@@ -50,7 +50,7 @@ fn kept(client: &Client) -> Option<u64> {
 
 fn until_more(feed: &Feed) {
     let count = feed.count();
-    until("messages come in", || (feed.count() > count + 20).then_some(()));
+    until("more messages are acknowledged", || (feed.count() > count + 20).then_some(()));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     std::thread::scope(|scope| {
         let left = scope.spawn(|| run(&forest, leaves, &["leave", "--json"]));
         let record = forest.path("share/secrets/grove.json");
-        until("it leaves", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
+        until("the leaving node starts to evacuate", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
         forest.nodes[leaves - 1].signal(Signal::HUP);
         let (done, told) = left.join().unwrap();
         assert!(done && told["status"] == "left", "{told:#}");
@@ -85,7 +85,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     assert!(done && told["status"] == "left", "{told:#}");
     assert_eq!(active(&forest, &[last]), last);
     until_more(&feed);
-    until_value("all that others had is there", || kept(&forest.client(last)), |kept| *kept == Some(4));
+    until_value("the other streams have all their messages", || kept(&forest.client(last)), |kept| *kept == Some(4));
 
     HOSTS[..2].iter().for_each(|_| forest.plant());
     until_whole(&forest, last);
@@ -113,7 +113,7 @@ fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
     until_more(&feed);
     let lives = forest.operational();
     process::signal(forest.nodes[first - 1].engine_pid(), Signal::KILL);
-    until("it is operational again", || (forest.operational() > lives).then_some(()));
+    until("NimsForest is operational again", || (forest.operational() > lives).then_some(()));
     until_more(&feed);
     forest.nothing_is_lost(first, &feed.stop());
 }
@@ -156,7 +156,7 @@ pub(super) fn sha256(path: &Path) -> String {
     Sha256::digest(fs::read(path).unwrap()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Starts the next node, which downloads its NimsForest binary from `program`.
+/// Starts the next node, which downloads its NimsForest binary from `binary`.
 pub(super) fn plant_by_download(forest: &mut Forest, program: &Path) {
     let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
     fs::create_dir(engine.parent().unwrap()).unwrap();

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::failover::{HOSTS, active, power_off, three, until_whole};
 
-/// Applies `kill` to the active host `deaths` times. `mend` restores that host once NimsForest runs again on any node.
+/// Applies `kill` to the active host `kill_count` times. `restore` restores that host once NimsForest runs again on any node.
 fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&mut Forest, usize)) {
     let (mut forest, _) = three();
     let feeds = HOSTS.map(|n| Feed::start(&forest.lab, n));
@@ -20,9 +20,9 @@ fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&
         let (first, lives) = (active(&forest, &HOSTS), forest.operational());
         let begun = Instant::now();
         kill(&mut forest, first);
-        until("another life is operational", || (forest.operational() > lives).then_some(()));
+        until("a new NimsForest process is operational", || (forest.operational() > lives).then_some(()));
         times.push(begun.elapsed());
-        eprintln!("round {round}: host {first}, back after {:?}", begun.elapsed());
+        eprintln!("round {round}: killed host {first}, recovered after {:?}", begun.elapsed());
         mend(&mut forest, first);
         until_whole(&forest, active(&forest, &HOSTS));
     }

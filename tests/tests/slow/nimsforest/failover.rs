@@ -29,7 +29,7 @@ pub(super) fn until_whole(forest: &Forest, n: usize) {
     let client = forest.client(n);
     for name in [STREAM, RIVER, HUMUS, SOIL] {
         until_value(
-            &format!("{name} has three copies"),
+            &format!("{name} has three current replicas"),
             || {
                 client.run(async |jetstream| {
                     let cluster = jetstream.get_stream(name).await.ok()?.cached_info().cluster.clone()?;
@@ -58,7 +58,7 @@ pub(super) fn power_off(forest: &mut Forest, n: usize) {
 #[track_caller]
 pub(super) fn until_written_down(forest: &Forest, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");
-    until("its server has come to lead the group since", || {
+    until("the engine has become meta leader after the scale-up", || {
         let text = fs::read_to_string(&log).unwrap();
         // KV_SOIL is scaled up last, once HUMUS has a leader. Its own leader election can happen much later.
         let raised = text.rfind("new stream leader for '$G > HUMUS'")?;

@@ -19,7 +19,7 @@ fn lone() -> Forest {
     forest
 }
 
-/// Repeatedly stops NimsForest with `end` under load, and asserts that it restarts without losing messages.
+/// Repeatedly stops NimsForest with `stop` under load, and asserts that it restarts without losing messages.
 #[track_caller]
 fn comes_back(end: impl Fn(&Forest)) {
     each_time(lone(), end);
@@ -30,15 +30,15 @@ fn each_time(mut forest: Forest, end: impl Fn(&Forest)) {
     let feed = Feed::start(&forest.lab, 1);
     for _ in 0..rounds(3, 20) {
         let (lives, count) = (forest.operational(), feed.count());
-        until("messages come in", || (feed.count() > count).then_some(()));
+        until("more messages are acknowledged", || (feed.count() > count).then_some(()));
         end(&forest);
-        until_value("another is operational", || forest.operational(), |now| *now > lives);
+        until_value("a new NimsForest process is operational", || forest.operational(), |now| *now > lives);
         forest.until_well(2);
     }
     let sent = feed.stop();
     forest.nothing_is_lost(1, &sent);
     let events = forest.ask(1, 8223, "/events").to_string();
-    assert!(events.contains("observer-"), "what was deleted is told: {events}");
+    assert!(events.contains("observer-"), "the events should name the deleted consumers: {events}");
     assert_eq!(forest.nodes[0].stop(), Some(0));
     assert_eq!(forest.nodes[0].processes(), []);
 }
@@ -62,7 +62,7 @@ fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
         let lives = forest.operational();
         let restarted = forest.nodes[0].run(&["restart"]);
         assert!(restarted.status.success(), "{}", String::from_utf8_lossy(&restarted.stderr));
-        assert!(forest.operational() > lives, "the command waits for it");
+        assert!(forest.operational() > lives, "the command should wait until NimsForest is operational");
     });
 }
 
@@ -103,13 +103,13 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
         forest.lab.inside(1, || command.spawn().unwrap())
     };
     let mut first = start();
-    until_value("it is operational", || forest.operational(), |lives| *lives == 1);
+    until_value("NimsForest is operational", || forest.operational(), |lives| *lives == 1);
     let feed = Feed::start(&forest.lab, 1);
-    until("messages came in", || (feed.count() > 20).then_some(()));
+    until("messages are acknowledged", || (feed.count() > 20).then_some(()));
     let sent = feed.stop();
     first.kill().unwrap();
     first.wait().unwrap();
-    assert_eq!(start().wait().unwrap().code(), Some(1), "it does not start again by itself");
+    assert_eq!(start().wait().unwrap().code(), Some(1), "NimsForest should fail to restart without the agent");
     node.start();
     forest.nodes.push(node);
     let health = forest.nodes[0].until_pass();
@@ -117,7 +117,7 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     assert_eq!(forest.operational(), 2);
     forest.nothing_is_lost(1, &sent);
     process::signal(forest.nodes[0].engine_pid(), Signal::KILL);
-    until_value("it comes back on this store as well", || forest.operational(), |lives| *lives == 3);
+    until_value("NimsForest restarts on the repaired store", || forest.operational(), |lives| *lives == 3);
     forest.nodes[0].until_pass();
     assert_eq!(forest.nodes[0].stop(), Some(0));
 }

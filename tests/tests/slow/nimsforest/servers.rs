@@ -50,7 +50,7 @@ impl Group {
         });
         let group = Self { servers: servers.collect(), ips, dir };
         let api = group.api(1).await;
-        until("streams can be made", async || streams::make(&api, 3).await.ok()).await;
+        until("the streams are created", async || streams::make(&api, 3).await.ok()).await;
         group
     }
 
@@ -59,7 +59,7 @@ impl Group {
     }
 
     async fn api(&self, n: usize) -> Api {
-        until("it takes clients", async || Api::connect(self.at(n), Duration::from_secs(2)).await.ok()).await
+        until("the server accepts connections", async || Api::connect(self.at(n), Duration::from_secs(2)).await.ok()).await
     }
 
     async fn ledger(&self, n: usize) -> Ledger {
@@ -80,7 +80,7 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited in vain until {what}");
+        assert!(begun.elapsed() < PATIENCE, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -100,7 +100,7 @@ async fn consumer(api: &Api, stream: &str, name: &str, filter: &str) -> Value {
         "ack_policy": "explicit", "deliver_policy": "all",
     });
     let body = json!({"stream_name": stream, "config": config});
-    until("it is made", async || {
+    until("the consumer is created", async || {
         api.ask(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), &body).await.ok()
     })
     .await
@@ -125,16 +125,16 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
         put(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
     }
     let bound = |contents: &Contents| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
-    until_contents(&api, "all is there, unbound", |found| {
+    until_contents(&api, "three observers exist and the decomposer is unbound", |found| {
         found.observers.len() == 3 && bound(found) == Some(false)
     })
     .await;
 
     // Subscribing to the deliver subject binds the consumer.
     let listener = api.client().subscribe(format!("_INBOX.{DECOMPOSER}")).await.unwrap();
-    until_contents(&api, "it is bound", |found| bound(found) == Some(true)).await;
+    until_contents(&api, "the decomposer is bound", |found| bound(found) == Some(true)).await;
     drop(listener);
-    until_contents(&api, "it is free", |found| bound(found) == Some(false)).await;
+    until_contents(&api, "the decomposer is unbound", |found| bound(found) == Some(false)).await;
 
     let mut swept = streams::sweep(&api).await.unwrap();
     swept.sort();
@@ -145,15 +145,15 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
 
     let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
     let connect = async || Api::connect_as(group.at(1), Some(&user), Duration::from_secs(2)).await.ok();
-    let sys = until("it takes the user", connect).await;
+    let sys = until("the server accepts the system user", connect).await;
     for to in ["n3", "n2", "n2"] {
-        until("all are led by it", async || {
+        until("the target server leads all streams and the decomposer", async || {
             for name in ALL {
                 streams::change(&api, name, Change::Lead(to)).await.ok()?;
             }
             streams::lead_decomposer(&api, to).await.ok()?;
             streams::lead_meta(&sys, to).await.ok()?;
-            let led = until_contents(&api, "all are led by it", |found| {
+            let led = until_contents(&api, "the target server leads all streams and the decomposer", |found| {
                 let leads = |stream: &Stream| stream.leader.as_deref() == Some(to);
                 let decomposer =
                     found.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
@@ -166,16 +166,16 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
         .await;
     }
 
-    until("it is asked", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
+    until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
     let river = |found: &Contents| found.stream(RIVER).cloned().unwrap();
-    let lone = until_contents(&api, "it has one copy", |found| river(found).others.is_empty()).await;
+    let lone = until_contents(&api, "RIVER has one replica", |found| river(found).others.is_empty()).await;
     assert_eq!((river(&lone).leader.as_deref(), river(&lone).replicas), (Some("n2"), 1));
-    until("it is asked", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
-    let whole = until_contents(&api, "it has three again", |found| is_whole(&river(found))).await;
+    until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
+    let whole = until_contents(&api, "RIVER has three replicas again", |found| is_whole(&river(found))).await;
     let question = format!("STREAM.INFO.{RIVER}");
-    let info = until("it answers", async || api.ask(&question, &Value::Null).await.ok()).await;
+    let info = until("the JetStream API responds", async || api.ask(&question, &Value::Null).await.ok()).await;
     assert_eq!(info["state"]["messages"], 10, "{whole:?}");
-    assert_eq!(whole.decomposer.map(|decomposer| decomposer.bound), Some(false), "it was not touched");
+    assert_eq!(whole.decomposer.map(|decomposer| decomposer.bound), Some(false), "the decomposer should be unchanged");
 }
 
 #[tokio::test]
@@ -184,12 +184,12 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     let mut group = Group::start().await;
     let ledgers = [group.ledger(1).await, group.ledger(2).await, group.ledger(3).await];
     let now = || SystemClock.boottime();
-    let found = until("it answers", async || ledgers[0].read().await.ok()).await;
-    assert_eq!(found, None, "there is no such stream yet");
-    until("it is there", async || ledgers[0].make(3).await.ok()).await;
+    let found = until("the JetStream API responds", async || ledgers[0].read().await.ok()).await;
+    assert_eq!(found, None, "the lease stream should not exist yet");
+    until("the lease stream is created", async || ledgers[0].make(3).await.ok()).await;
     let mut holder = None;
     for term in 1..=10 {
-        let found = until("it answers", async || ledgers[0].read().await.ok()).await;
+        let found = until("the JetStream API responds", async || ledgers[0].read().await.ok()).await;
         let claims = ["n1", "n2", "n3"].map(|me| {
             let mut tenure = Tenure::new(me, None);
             tenure.saw(found.clone(), now());
@@ -198,7 +198,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
         // All three retry until one holds the lease, because a server may not know the stream yet and a write without a
         // response may still have succeeded.
         let mut winners: Vec<(Claim, u64)> = Vec::new();
-        let held = until("one of them has it", async || {
+        let held = until("one node holds the lease", async || {
             let writes = claims.iter().zip(&ledgers).map(|(tenure, ledger)| async move {
                 let (claim, follows) = tenure.take(false);
                 let sequence = ledger.write(&claim, follows).await.ok()??;
@@ -209,7 +209,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
         })
         .await;
         let is_held = |(claim, sequence): &(Claim, u64)| (claim, *sequence) == (&held.claim, held.sequence);
-        assert!(winners.iter().all(is_held), "{winners:?} beside {held:?}");
+        assert!(winners.iter().all(is_held), "{winners:?} should all equal {held:?}");
         let mut tenure = Tenure::new(&held.claim.holder, None);
         tenure.wrote(&held.claim, Some(held.sequence), now());
         assert_eq!(tenure.standing(now(), true), Standing::Mine);
@@ -218,12 +218,12 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
 
     let mut holder = holder.unwrap();
     let api = group.api(1).await;
-    let leader = until("it is led", async || streams::stream(&api, STREAM).await.ok()??.leader).await;
+    let leader = until("the lease stream has a leader", async || streams::stream(&api, STREAM).await.ok()??.leader).await;
     let n: usize = leader[1..].parse().unwrap();
     group.servers[n - 1].signal(Signal::KILL);
     group.servers[n - 1].ended().await;
     let ledger = &ledgers[n % 3];
-    until("it is renewed at another leader", async || {
+    until("the lease is renewed through a new stream leader", async || {
         if let Ok(found) = ledger.read().await {
             holder.saw(found, now());
         }
@@ -236,8 +236,8 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     assert_eq!(holder.standing(now(), true), Standing::Mine);
 
     for (wish, told) in [("n2", Some("n2")), ("", None)] {
-        until("it is written", async || ledger.wish_for(wish).await.ok()).await;
-        let found = until("it answers", async || ledger.wish().await.ok()).await;
+        until("the promote request is written", async || ledger.wish_for(wish).await.ok()).await;
+        let found = until("the JetStream API responds", async || ledger.wish().await.ok()).await;
         assert_eq!(found.map(|(node, _)| node).as_deref(), told);
     }
 }
@@ -248,10 +248,10 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
     let mut group = Group::start().await;
     let api = group.api(1).await;
     for round in 0..3 {
-        let whole = until_contents(&api, "all is whole", |found| found.streams.iter().all(is_whole)).await;
+        let whole = until_contents(&api, "all streams are fully replicated", |found| found.streams.iter().all(is_whole)).await;
         assert!(whole.stream(RIVER).is_some());
         let told = api.ask(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
-        let copy = told["cluster"]["raft_group"].as_str().expect("a raft group").to_owned();
+        let copy = told["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
         let copy = group.dir.path().join("store3/jetstream/$SYS/_js_").join(copy);
         assert!(copy.is_dir(), "{}", copy.display());
 
@@ -260,21 +260,21 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
         // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
         // one.
         let is_away = |stream: &Stream| !streams::is_current_on(stream, "n3");
-        until_contents(&api, "n3 is missed", |found| found.streams.iter().all(is_away)).await;
-        until("n1 leads it", async || {
+        until_contents(&api, "n3 is no longer a current replica", |found| found.streams.iter().all(is_away)).await;
+        until("n1 leads RIVER", async || {
             let _ = streams::change(&api, RIVER, Change::Lead("n1")).await;
             let found = streams::stream(&api, RIVER).await.ok()??;
             (found.leader.as_deref() == Some("n1")).then_some(())
         })
         .await;
-        until("one copy is left", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
+        until("RIVER is scaled down to one replica", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
         group.servers[2] = run(group.dir.path(), 3);
         let at = vec![SocketAddr::new(group.ips[2], 8222)];
-        until("it has caught up", async || all_have_caught_up(at.clone()).await.ok()).await;
+        until("n3 has caught up", async || all_have_caught_up(at.clone()).await.ok()).await;
         assert!(
             !copy.exists(),
-            "round {round}: its log is there still, and would be taken for the new copy's"
+            "round {round}: the stale Raft log still exists and would be reused by the new replica"
         );
-        until("it is asked", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
+        until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
     }
 }

@@ -67,7 +67,7 @@ fn look_into(maker: Maker, updates: usize) -> Verdict {
     let door = site.door("registry.json");
     let begun = Instant::now();
     let (status, reason) = checked(&site);
-    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: left by check");
+    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: `check storage` left files behind");
     let first = mark(&door, &SystemClock, &Owner::current("first"), &Limits::default(), "first");
     let verdict = match first {
         Ok(_) => {
@@ -79,7 +79,7 @@ fn look_into(maker: Maker, updates: usize) -> Verdict {
         }
         Err(UpdateError::Door(err)) => {
             println!("  first write: {err}: {}", err.source);
-            assert_eq!(reason.as_deref(), Some(err.reason().code()), "{maker:?}: check says the same");
+            assert_eq!(reason.as_deref(), Some(err.reason().code()), "{maker:?}: `check storage` should report the same reason");
             assert!(begun.elapsed() < SOON, "{maker:?}: refused after {:?}", begun.elapsed());
             assert!(!site.root().join("registry.json").exists());
             Verdict::Refused(err.reason())
@@ -89,7 +89,7 @@ fn look_into(maker: Maker, updates: usize) -> Verdict {
     if matches!(verdict, Verdict::Works { .. }) {
         contend(maker, &site, updates);
     }
-    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: left behind");
+    assert_eq!(leftovers(site.root()), [""; 0], "{maker:?}: the updates left files behind");
     verdict
 }
 
@@ -151,7 +151,7 @@ fn registry_hidden_by_a_server_cache_is_not_overwritten() {
     assert_eq!(door.list("").unwrap(), [""; 0]);
     let (owner, limits) = (Owner::current("test"), Limits::default());
     mark(&FsDoor::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node").unwrap();
-    let refused = mark(&door, &SystemClock, &owner, &limits, "laptop").unwrap_err();
+    let refused = mark(&door, &SystemClock, &owner, &limits, "cli").unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::RegistryServerUnfit), "{refused}");
     let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
     assert!(marked(&registry, "node"));
@@ -163,7 +163,7 @@ fn registry_hidden_by_a_server_cache_is_not_overwritten() {
 fn server_table_in_the_docs_matches_observed_behaviour() {
     let mut failed = Vec::new();
     let mut table = String::from(
-        "| server | eight writers at each door | a new version is | a changed file is told by |\n| --- | --- | --- | --- |\n",
+        "| server | eight writers per backend | a new version is | a concurrent change is detected by |\n| --- | --- | --- | --- |\n",
     );
     for maker in Maker::ALL {
         println!("{}", maker.name());
@@ -175,22 +175,22 @@ fn server_table_in_the_docs_matches_observed_behaviour() {
         };
         let row = match verdict {
             Verdict::Works { heeds_conditions, replaces } => format!(
-                "lose nothing | {} | {}",
-                if replaces { "put in place whole" } else { "written over the old one" },
-                if heeds_conditions { "the server (`If-Match`)" } else { "a look right before" },
+                "no update lost | {} | {}",
+                if replaces { "replaced atomically" } else { "overwritten in place" },
+                if heeds_conditions { "the server (`If-Match`)" } else { "a read just before the write" },
             ),
             Verdict::Refused(reason) => format!("refused: `{reason}` | | "),
         };
         table.push_str(&format!("| {} | {row} |\n", maker.name()));
     }
-    assert!(failed.is_empty(), "neither work nor are refused: {failed:?}; the others:\n{table}");
+    assert!(failed.is_empty(), "servers that neither work nor are refused: {failed:?}; other results:\n{table}");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/registry.md");
     let text = fs::read_to_string(&path).unwrap();
-    let (before, rest) = text.split_once(MARK).expect("docs/registry.md has the mark of the table");
+    let (before, rest) = text.split_once(MARK).expect("docs/registry.md should contain the table marker");
     let after = rest.trim_start().split_once("\n\n").map_or("", |(_, after)| after);
     let due = format!("{before}{MARK}\n\n{table}\n{after}");
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
         fs::write(&path, &due).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == due, "docs/registry.md says otherwise; due:\n{table}");
+    assert!(fs::read_to_string(&path).unwrap() == due, "docs/registry.md is out of date; expected:\n{table}");
 }

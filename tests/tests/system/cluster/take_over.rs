@@ -55,7 +55,7 @@ fn import_lists_all_obstacles_and_changes_nothing_until_they_are_resolved() {
         js.publish("orders.x", "1".into()).await.unwrap().await.unwrap();
     });
     drop(client);
-    assert_eq!(take_over(&old, &[]).1["error"]["reason"], "no_agent", "nobody would run the engine");
+    assert_eq!(take_over(&old, &[]).1["error"]["reason"], "no_agent", "the import should require a running agent");
     old.start();
     old.until_reason("engine:process", "standalone_store");
     let message = refused(&old, &[], "take_over_refused");
@@ -76,7 +76,7 @@ fn import_lists_all_obstacles_and_changes_nothing_until_they_are_resolved() {
     }
     let message = refused(&old, &["--leave-behind", "order"], "take_over_refused");
     assert!(message.contains("no stream order; it has large, orders"), "{message}");
-    assert_eq!(names(&old.path("jetstream")), ["jetstream"], "nothing was changed");
+    assert_eq!(names(&old.path("jetstream")), ["jetstream"], "the refused import changed the data directory");
     assert_eq!(names(&old.path("jetstream/jetstream/$G/streams")), before);
     assert!(!old.path("state/take-over.json").exists());
     old.until_reason("engine:process", "standalone_store");
@@ -118,10 +118,10 @@ fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
         message.contains(nats::OLDEST_SUPPORTED_VERSION) && message.contains("nothing was changed"),
         "{message}"
     );
-    assert!(blocks(&node.path("jetstream/jetstream")) == before, "the store is as it was");
+    assert!(blocks(&node.path("jetstream/jetstream")) == before, "the refused import modified the store");
     forest_tests::programs::copy(&new, &engine);
     assert_eq!(done(&node, &[])["streams"][0]["messages"], MESSAGES);
-    assert!(blocks(&kept(&node)) == before, "a copy was read");
+    assert!(blocks(&kept(&node)) == before, "the import modified the original store");
     node.until_pass();
     assert_eq!(node.stop(), Some(0));
 }

@@ -23,13 +23,13 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     assert_eq!([8222, 8223].map(|port| scene.reach(2, port)), [Reach::Dropped, Reach::Open]);
 
     let ask = || scene.lab.inside(2, || http::get(scene.at(1, 8223), "/health")).unwrap();
-    let answer = until_value("a stranger hears that it is well", ask, |told| told.json()["status"] == "pass");
+    let answer = until_value("an untrusted caller gets the status `pass`", ask, |told| told.json()["status"] == "pass");
     let told = answer.json();
     check("health", &told);
     assert_eq!(told["engine"]["pid"], Value::Null);
     let here = grove.path("").display().to_string();
     for secret in [engine.to_string(), here, scene.share.path().display().to_string()] {
-        assert!(!answer.body.contains(&secret), "{secret} is in {told:#}");
+        assert!(!answer.body.contains(&secret), "{secret} leaked in {told:#}");
     }
     let metrics = scene.lab.inside(2, || http::get(scene.at(1, 8223), "/metrics")).unwrap().body;
     assert!(metrics.contains("forest_agent_engine_up 1") && !metrics.contains("engine_pid"), "{metrics}");
@@ -43,7 +43,7 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
         serde_json::from_str(&grown).unwrap()
     };
     // Retry, because a node that does not respond for a few seconds reports no load.
-    let grown = until_value("its load is told", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
+    let grown = until_value("grow reports the node's load", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
     check("grow", &grown);
     let node = &grown["nodes"][0];
     assert!(node["mem_mb"].as_f64() > Some(1.0) && node["connections"].is_u64(), "{grown:#}");

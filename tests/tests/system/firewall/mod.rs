@@ -64,7 +64,7 @@ impl Scene {
     /// Waits until the registry has the node of host `n`.
     #[track_caller]
     fn until_registered(&self, n: usize) {
-        until(&format!("grove-node-{n} has its entry"), || {
+        until(&format!("grove-node-{n} is registered"), || {
             let registry: Value = serde_json::from_slice(&fs::read(self.registry()).ok()?).ok()?;
             let id = format!("grove-node-{n}");
             registry["nodes"]["grove"].as_array()?.iter().find(|entry| entry["id"] == *id).map(drop)
@@ -76,14 +76,14 @@ impl Scene {
 #[track_caller]
 fn until_rules(node: &Node, rules: usize) {
     let stand = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
-    until_value(&format!("{rules} rules stand"), || node.check("firewall:rules"), stand);
+    until_value(&format!("{rules} firewall rules are applied"), || node.check("firewall:rules"), stand);
 }
 
 /// Waits until `node` can connect to its one peer.
 #[track_caller]
 fn until_peer(node: &Node) {
     let reachable = |check: &Value| check["observedValue"] == 1;
-    until_value("the peer can be reached", || node.check("peers:reachable"), reachable);
+    until_value("the peer is reachable", || node.check("peers:reachable"), reachable);
 }
 
 /// Restarts `node` with an unmanaged firewall and waits until it reports that.

@@ -45,5 +45,5 @@ fn kernel_without_the_inet_family_is_reported_and_the_engine_runs() {
     assert!(check["output"].as_str().unwrap().contains("Operation not supported"), "{check}");
     // Wait for the registry step, which runs at the same time and is reported before the firewall step.
     let serves = |health: &Value| health["status"] == "warn" && health["step"] == "firewall";
-    until_value("the engine serves, and the firewall alone does not stand", || grove.health(), serves);
+    until_value("the engine is healthy and only the firewall step warns", || grove.health(), serves);
 }

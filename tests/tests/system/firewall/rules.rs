@@ -24,7 +24,7 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
         for port in [8222, 8223] {
             scene.until_open(from, port);
         }
-        assert_eq!(scene.reach(from, 22), Reach::Refused, "no port of others is touched");
+        assert_eq!(scene.reach(from, 22), Reach::Refused, "unrelated ports should not be filtered");
     }
 
     let second = scene.node(2).start();
@@ -37,7 +37,7 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
     until_peer(&second);
 
     unmanage(&mut first);
-    assert_eq!(scene.ruleset(), before, "what is left is what was there before");
+    assert_eq!(scene.ruleset(), before, "the original firewall rules are restored");
     for port in [4222, 4223, 6222] {
         scene.until_open(3, port);
     }
@@ -61,7 +61,7 @@ fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
         "flush ruleset; add table inet theirs".to_owned(),
     ] {
         scene.lab.run(1, &["nft", &change]).unwrap();
-        until_value(&format!("it comes back after `{change}`"), || scene.ruleset(), |found| *found == stands);
+        until_value(&format!("the rules are restored after `{change}`"), || scene.ruleset(), |found| *found == stands);
     }
     until_rules(&node, 7);
 }
@@ -125,7 +125,7 @@ fn containers_cannot_reach_the_metadata_service() {
         let connect = format!("exec 3<>/dev/tcp/{metadata}/{port}");
         scene.lab.run(3, &["timeout", "3", "bash", "-c", &connect]).is_ok()
     };
-    assert_eq!([80, 81].map(connects), [true, true], "the way is there");
+    assert_eq!([80, 81].map(connects), [true, true], "the service should be reachable before the agent starts");
     let node = scene.node(1).start();
     until_rules(&node, 7);
     assert_eq!([80, 81].map(connects), [false, true]);
@@ -148,10 +148,10 @@ fn check_reports_pending_rule_changes_without_applying_them() {
 
     node.start();
     until_rules(&node, 7);
-    until("its entry is written", || fs::read(scene.registry()).ok());
+    until("the node's registry entry is written", || fs::read(scene.registry()).ok());
     assert_eq!(node.stop(), Some(0));
     let stands = scene.ruleset();
-    assert_eq!(step(&node)["status"], "ok", "rules outlive an agent that is stopped");
+    assert_eq!(step(&node)["status"], "ok", "the rules should persist after the agent stops");
 
     let mut registry: Value = serde_json::from_slice(&fs::read(scene.registry()).unwrap()).unwrap();
     let entry = json!({"id": "grove-node-9", "ip": "fd5a::9", "forest_id": "grove"});
@@ -164,5 +164,5 @@ fn check_reports_pending_rule_changes_without_applying_them() {
     );
     assert_eq!(scene.ruleset(), stands);
     node.start();
-    until("the entry is followed", || scene.ruleset().contains("fd5a::9").then_some(()));
+    until("the rules allow the new peer's address", || scene.ruleset().contains("fd5a::9").then_some(()));
 }

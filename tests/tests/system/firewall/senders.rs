@@ -25,7 +25,7 @@ impl Scene {
         self.lab.address_more(n, segments.into(), 64).unwrap();
         let (to, floating) = (self.lab.address(n % 2 + 1).to_string(), Ipv6Addr::from(segments).to_string());
         let way = self.lab.run(n, &["ip", "-6", "route", "get", &to]).unwrap();
-        assert!(way.contains(&format!("src {floating} ")), "the newest is taken: {way}");
+        assert!(way.contains(&format!("src {floating} ")), "the kernel should use the newest address as the source: {way}");
         floating
     }
 
@@ -61,13 +61,13 @@ fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
         assert_eq!(entry["ip"], own);
         assert_eq!(entry["metadata"]["addresses"], format!("{own},{floating}"));
     }
-    assert_eq!(scene.reach(3, 6222), Reach::Dropped, "nobody else is let in by that");
+    assert_eq!(scene.reach(3, 6222), Reach::Dropped, "other hosts should still be dropped");
 
     // Add another address while the nodes are running.
     let newest = scene.float(2, 0x97);
     let listed =
         |entry: &Value| entry["metadata"]["addresses"].as_str().is_some_and(|all| all.contains(&newest));
-    let entry = until_value("the entry tells it", || scene.entry(2), listed);
+    let entry = until_value("the registry entry lists the new address", || scene.entry(2), listed);
     assert_eq!(entry["ip"], scene.lab.address(2).to_string());
     scene.until_open(2, 6222);
     assert_eq!(nodes[1].until_pass()["address"], scene.lab.address(2).to_string());

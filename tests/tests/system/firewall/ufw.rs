@@ -20,7 +20,7 @@ impl Ufw {
         let ufw = Self { dir: PathBuf::from("/etc/netns").join(lab.host(n)) };
         fs::create_dir_all(&ufw.dir).unwrap();
         let copied = Command::new("cp").arg("-a").arg("/etc/ufw").arg(ufw.dir.join("ufw")).status().unwrap();
-        assert!(copied.success(), "ufw is needed: make test-system");
+        assert!(copied.success(), "ufw should be installed; run make test-system");
         // The reload installs rules that ufw omits on its first start and would otherwise add later.
         for command in [&["--force", "reset"][..], &["--force", "enable"], &["allow", "22/tcp"], &["reload"]]
         {
@@ -48,8 +48,8 @@ fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
     let scene = Scene::new(3);
     let ufw = Ufw::enable(&scene.lab, 1);
     let before = (scene.ruleset(), ufw.rules());
-    assert_eq!(scene.reach(2, 22), Reach::Refused, "ufw lets in ssh, and nobody listens");
-    assert_eq!(scene.reach(2, 6222), Reach::Dropped, "ufw drops what it does not know");
+    assert_eq!(scene.reach(2, 22), Reach::Refused, "ufw should allow port 22, which has no listener");
+    assert_eq!(scene.reach(2, 6222), Reach::Dropped, "ufw should drop other ports");
 
     let mut first = scene.node(1).start();
     until_rules(&first, 8);
@@ -68,5 +68,5 @@ fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
 
     unmanage(&mut first);
     let left = || (scene.ruleset(), ufw.rules());
-    until_value("what is left is what was there before", left, |left| *left == before);
+    until_value("the original firewall rules are restored", left, |left| *left == before);
 }

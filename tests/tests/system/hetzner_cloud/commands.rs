@@ -83,7 +83,7 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     fits("action", &json);
     let plan = &json["plan"];
     assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
-    assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "three times 3.49");
+    assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
     assert_eq!(plan["alternatives"][0]["server_type"], "cpx22");
     let told = plan["servers"][1]["user_data"].as_str().unwrap();
     assert!(told.starts_with("#cloud-config\n") && told.contains("node_id: grove-node-2"), "{told}");
@@ -109,8 +109,8 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     let shown = made.replace(&own.password, "********").replace(&own.username, "u12345-subN");
     // In this simulation, all host names of a Storage Box refer to the same server.
     assert_eq!(shown.replace(&cloud.storage.accounts_host(), &world.storage.1), told);
-    assert_eq!(made.matches(&own.password).count(), 2, "for the share, and for curl");
-    assert!(!made.contains(PASSWORD), "that of the laptop opens more");
+    assert_eq!(made.matches(&own.password).count(), 2, "the password should appear once for the share and once for curl");
+    assert!(!made.contains(PASSWORD), "user data should not contain the CLI's password");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
         command.contains(&"127.0.0.1:4222:127.0.0.1:4222") && command.contains(&"BatchMode=yes"),
         "{command:?}"
     );
-    assert!(!laptop.path("ssh.log").exists(), "--json tells, and opens nothing");
+    assert!(!laptop.path("ssh.log").exists(), "connect --json should not run ssh");
     let refused = ssh(&["connect", "grove", "grove-node-2"]).exits(1);
     assert!(
         refused.err.contains("Permission denied") && refused.err.contains("morpheus check ssh"),
@@ -154,11 +154,11 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert!(called.contains("known_hosts/grove-") && called.contains("--since=@"), "{called}");
 
     let host_keys = || fs::read_dir(laptop.path(".local/state/morpheus/known_hosts")).unwrap().count();
-    assert_eq!(host_keys(), 1, "of this planting");
+    assert_eq!(host_keys(), 1, "expected one known_hosts file for the forest");
     laptop.run(&["teardown", "grove"]).exits(2);
     laptop.run(&["teardown", "grove", "--yes"]).exits(0);
     laptop.run(&["status", "grove"]).exits(3);
-    assert_eq!(host_keys(), 0, "their addresses are given to others");
+    assert_eq!(host_keys(), 0, "teardown should delete the host keys, because addresses are reused");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn check_reports_each_part_of_the_setup() {
     };
     fs::set_permissions(laptop.path("config.yaml"), fs::Permissions::from_mode(0o600)).unwrap();
     let fresh = check(0);
-    assert_eq!(item(&fresh, "storage", "directory")["status"], "warn", "plant makes it");
+    assert_eq!(item(&fresh, "storage", "directory")["status"], "warn", "the directory should not exist before plant");
     assert_eq!(item(&fresh, "network", "hetzner")["status"], "pass");
     assert!(!cloud.share().exists());
     said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
@@ -186,7 +186,7 @@ fn check_reports_each_part_of_the_setup() {
     assert!(item(&planted, "storage", "writing")["detail"].as_str().unwrap().contains("If-Match"));
     let names =
         fs::read_dir(cloud.share()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert!(names.into_iter().all(|name| !name.starts_with(".check")), "nothing is left of the check");
+    assert!(names.into_iter().all(|name| !name.starts_with(".check")), "`check` left files on the share");
     laptop.reconfigure("${STORAGEBOX_PASSWORD}", "wrong");
     let wrong = check(1);
     assert_eq!(item(&wrong, "storage", "directory")["reason"], "registry_wrong_password");
@@ -238,8 +238,8 @@ fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
         let (status, screen) = connect.ended();
         assert_eq!(status.code(), Some(i32::from(!by_hand)), "{screen}");
         assert_eq!(screen.contains("it ended"), !by_hand, "{screen}");
-        until("its ssh is gone", || (!runs(tunnel.ssh)).then_some(()));
-        until("nobody listens any more", || cloud.laptops_own(port).is_err().then_some(()));
+        until("the ssh process has exited", || (!runs(tunnel.ssh)).then_some(()));
+        until("the local port is closed", || cloud.laptops_own(port).is_err().then_some(()));
     }
     // Another process holds the port.
     let _taken = cloud.laptop_listens(port);

@@ -57,7 +57,7 @@ fn shown(name: &str, said: &Said) {
     let error = if json["error"].is_null() { &Value::Null } else { &json["error"] };
     fits(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
     if let Some(reason) = error["reason"].as_str() {
-        assert!(Reason::of_code(reason).is_some(), "{reason} is no reason");
+        assert!(Reason::of_code(reason).is_some(), "{reason} is not a known reason code");
     }
     let text = format!("exit {}\n{json:#}", said.code.unwrap_or(-1));
     let home = ["laptop", "machine", "apache"].map(|kind| format!(r"/[a-z/]+/{kind}\.[A-Za-z0-9]+"));
@@ -98,7 +98,7 @@ fn api_errors_during_preflight_are_reported_and_create_nothing() {
         cloud.api.world().rules.clear();
         nothing_costs(&cloud);
     }
-    assert!(!cloud.share().exists(), "nothing was written");
+    assert!(!cloud.share().exists(), "a failed preflight wrote to the share");
     // A short burst of errors is retried transparently.
     cloud.api.inject(Rule::next(Fault::Page(502)).after(3).times(4));
     heals(&cloud, &laptop);
@@ -149,7 +149,7 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
         laptop.run(&["teardown", "grove", "--yes"]).exits(0);
         cloud.behind(Behind::Canned(canned));
         shown(name, &plant_in_vain(&laptop, "5"));
-        assert_eq!(cloud.api.world().all("servers").len(), 1, "all stays to be looked into");
+        assert_eq!(cloud.api.world().all("servers").len(), 1, "the server should be kept for debugging");
     }
     let status = laptop.run(&["status", "grove", "--json"]).exits(4).json();
     fits("status", &status);
@@ -168,7 +168,7 @@ fn preflight_failures_create_no_resources() {
         shown(name, &plant(&laptop));
         laptop.configure(&config);
         assert!(cloud.api.world().log.iter().all(|seen| seen.method == "GET"), "{name}");
-        assert!(!cloud.share().exists(), "{name} writes to the share");
+        assert!(!cloud.share().exists(), "{name}: a failed preflight wrote to the share");
     };
     with("no_agent_for_the_architecture", "cx23", "cax11");
     with("no_such_type", "cx23", "cx24");

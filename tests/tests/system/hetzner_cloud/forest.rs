@@ -102,10 +102,10 @@ fn a_forest_is_planted_grown_and_torn_down() {
         session.says("morpheus grow grove --nodes 2");
         session.says("morpheus list");
     });
-    assert!(!shown.load(Ordering::SeqCst), "an argument list had a secret");
+    assert!(!shown.load(Ordering::SeqCst), "a secret appeared on a command line");
     // The witness leaves once there are enough nodes.
     let status = until_value(
-        "the five are one cluster",
+        "the meta group has five members",
         || laptop.run(&["status", "grove", "--json"]).json(),
         |status| {
             let nodes = status["nodes"].as_array().unwrap();
@@ -120,7 +120,7 @@ fn a_forest_is_planted_grown_and_torn_down() {
 
     session.says("morpheus teardown grove --yes");
     nothing_is_left(&cloud);
-    until("no machine is left", || (cloud.standing() == 0).then_some(()));
+    until("all machines are destroyed", || (cloud.standing() == 0).then_some(()));
     session.says("morpheus list");
     write(&session.text);
 }
@@ -176,19 +176,19 @@ fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
         })?;
         node["node_id"].as_str().map(str::to_owned)
     };
-    until("one runs it", || role("active"));
-    let node = until("another stands by", || role("standby"));
+    until("a node is active", || role("active"));
+    let node = until("another node is a standby", || role("standby"));
     // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
     let promote = || {
         let asked = || laptop.run(&["promote", "grove", &node, "--json"]);
-        until_value("it can be moved", asked, |said| said.code == Some(0)).json()
+        until_value("promote succeeds", asked, |said| said.code == Some(0)).json()
     };
     let told = promote();
     fits("action", &told);
     assert!(told["seconds"].is_number(), "{told}");
     // The first node that reports the active role must already be the promoted one.
-    assert_eq!(until("it is told who runs it", || role("active")), node, "the command waits for it");
-    assert!(promote()["seconds"].is_null(), "it is there already");
+    assert_eq!(until("status reports an active node", || role("active")), node, "the command should wait until NimsForest is operational");
+    assert!(promote()["seconds"].is_null(), "promoting the active node should do nothing");
     let refused = laptop.run(&["promote", "grove", "grove-node-9", "--json"]).exits(3).json();
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
     laptop.run(&["teardown", "grove", "--yes"]).exits(0);
@@ -214,15 +214,15 @@ fn secrets_are_where_they_belong(cloud: &Cloud, laptop: &Laptop) {
     let own = ["route", "sys"].map(|user| founding[user]["password"].as_str().unwrap().to_owned());
     let mut disks = vec![laptop.home.path().to_owned(), cloud.share()];
     cloud.each_machine(|machine| {
-        assert!(!machine.console().contains(PASSWORD), "{}'s console", machine.name);
+        assert!(!machine.console().contains(PASSWORD), "the console of {} shows the share's password", machine.name);
         disks.push(machine.disk().to_owned());
     });
     let mut found = 0;
     for path in disks.iter().flat_map(|disk| files(disk)) {
         let Ok(text) = fs::read(&path) else { continue };
-        assert!(!has(&text, TOKEN), "{} has the API token", path.display());
+        assert!(!has(&text, TOKEN), "{} contains the API token", path.display());
         let allowed = path.ends_with("etc/morpheus/storagebox.password") || path.ends_with("agent.curl");
-        assert!(allowed || !has(&text, PASSWORD), "{} has the share's password", path.display());
+        assert!(allowed || !has(&text, PASSWORD), "{} contains the share's password", path.display());
         if allowed || own.iter().any(|secret| has(&text, secret)) {
             let mode = path.metadata().unwrap().permissions().mode() & 0o777;
             assert_eq!(mode & 0o177, 0, "{} is 0{mode:o}", path.display());
@@ -230,7 +230,7 @@ fn secrets_are_where_they_belong(cloud: &Cloud, laptop: &Laptop) {
             found += 1;
         }
     }
-    assert!(found > 5 * 3, "the search finds what there is: {found}");
+    assert!(found > 5 * 3, "the scan found only {found} files with secrets");
 }
 
 /// Returns all files under `dir`, skipping those that disappear during the walk.

@@ -87,7 +87,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     std::fs::write(&content, &bytes).unwrap();
     forest_tests::programs::copy(&content, &agent);
     laptop.done(&["upgrade", "grove", "--agent", agent.to_str().unwrap()]);
-    assert_eq!(engines(&laptop), pids, "no engine noticed");
+    assert_eq!(engines(&laptop), pids, "upgrading the agent restarted an engine");
     let runs = |(pid, _): &(u32, String)| {
         std::fs::metadata(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.len() == bytes.len() as u64)
     };
@@ -97,11 +97,11 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let most = watcher.stop();
     none_lost(&client, &published.acknowledged);
     println!(
-        "{before:?} to {after:?}: {} acknowledged, longest gap {:.1?}, at most {most} away",
+        "{before:?} to {after:?}: {} acknowledged, longest gap {:.1?}, at most {most} servers down",
         published.acknowledged.len(),
         published.longest_gap
     );
-    assert!(most <= 1, "{most} away at once");
+    assert!(most <= 1, "{most} servers were down at once");
     laptop.done(&["teardown", "grove"]);
     assert_eq!(laptop.processes(), []);
 }
@@ -141,7 +141,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
         laptop.run(&["upgrade", "grove", "--engine", unsupported.to_str().unwrap(), "--downgrade"]);
     assert_eq!((code, &told["error"]["reason"]), (Some(1), &"engine_unsupported".into()), "{told:#}");
     assert_explains_unsupported(&told["error"]["message"]);
-    assert_eq!(laptop.processes(), before, "nothing was touched");
+    assert_eq!(laptop.processes(), before, "a refused upgrade restarted processes");
     assert_eq!(messages(&client), MESSAGES);
     laptop.done(&["teardown", "grove"]);
 }

@@ -30,7 +30,7 @@ fn env_variable_reaches_the_engine_and_does_not_leak() {
     };
     with(&["plant", "local", "small", "--name", "grove", "--env", "KEY"], CANARY);
     let health = || {
-        let (_, status) = until("the forest is well", || {
+        let (_, status) = until("the forest is healthy", || {
             Some(laptop.run(&["status", "grove"])).filter(|(code, _)| *code == Some(0))
         });
         status["nodes"][0]["health"].clone()
@@ -51,7 +51,7 @@ fn env_variable_reaches_the_engine_and_does_not_leak() {
     let changed = with(&["env", "grove", "KEY", "--env-file", &file], "another-one");
     schema::check("env", &changed);
     assert_eq!(changed["variables"], json!(["KEY", "OTHER"]));
-    until("the engine waits for a restart", || {
+    until("the node reports engine_restart_needed", || {
         let check =
             laptop.run(&["status", "grove"]).1["nodes"][0]["health"]["checks"]["engine:process"][0].clone();
         (check["reason"] == "engine_restart_needed").then_some(())

@@ -14,11 +14,11 @@ use super::{grove, on_ipv6_host};
 
 fn until_more(publisher: &Publisher) {
     let count = publisher.count();
-    until("more is acknowledged", || (publisher.count() > count + 20).then_some(()));
+    until("more messages are acknowledged", || (publisher.count() > count + 20).then_some(()));
 }
 
 fn until_another(grove: &Node, engine: u32) {
-    until("another engine runs", || {
+    until("a new engine is running", || {
         grove.health()["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine))
     });
 }
@@ -30,7 +30,7 @@ fn clients_keep_one_port_and_lose_no_messages_across_restarts() {
         let (mut grove, _ports) = grove("server_only");
         assert_eq!(grove.until_pass()["role"], "active");
         let at = grove.client_address();
-        until("the port is open", || TcpStream::connect(at).ok());
+        until("the client port is open", || TcpStream::connect(at).ok());
         let client = Client::connect(&[at]);
         client.run(async |jetstream| {
             let subjects = vec!["orders.>".to_owned()];
@@ -56,14 +56,14 @@ fn clients_keep_one_port_and_lose_no_messages_across_restarts() {
         let published = publisher.stop();
         let reader = Reader::start(vec![at], "ORDERS");
         until_value(
-            "all that was acknowledged is there",
+            "the reader has consumed all acknowledged messages",
             || reader.missing(&published.acknowledged),
             |missing| *missing == 0,
         );
         reader.stop();
         assert_eq!(grove.stop(), Some(0));
         assert_eq!(grove.processes(), []);
-        assert!(TcpStream::connect(at).is_err(), "nothing is left at the port");
+        assert!(TcpStream::connect(at).is_err(), "the client port should be closed");
     });
 }
 
@@ -81,7 +81,7 @@ fn client_port_conflict_is_reported_until_the_port_is_free() {
         assert!(check["output"].as_str().unwrap().contains("4222"), "{check:#}");
         drop(other);
         grove.until_pass();
-        until("clients get in", || TcpStream::connect(grove.client_address()).ok());
+        until("the client port accepts connections", || TcpStream::connect(grove.client_address()).ok());
         assert_eq!(grove.stop(), Some(0));
     });
 }
@@ -103,7 +103,7 @@ fn restart_command_fails_if_nimsforest_does_not_come_back() {
             told["error"].clone()
         };
         // Retry, because under load NimsForest may not have started yet, so there is no exit code to report.
-        let error = until_value("it is said what it ended of", restart, |error| {
+        let error = until_value("restart reports NimsForest's exit code", restart, |error| {
             error["message"].as_str().is_some_and(|words| words.contains("exit code 7"))
         });
         assert_eq!(error["reason"], "not_healthy");

@@ -67,7 +67,7 @@ fn replicas(client: &Client, name: &str) -> Option<(Vec<String>, u64)> {
 
 fn off_the_witness(client: &Client, name: &str, count: usize) {
     until_value(
-        "only real nodes have the stream",
+        "the stream has no replica on the witness",
         || replicas(client, name),
         |found| {
             found.as_ref().is_some_and(|(who, messages)| {
@@ -80,7 +80,7 @@ fn off_the_witness(client: &Client, name: &str, count: usize) {
 /// Asserts that `/forest` on host `n` reports all nodes as healthy.
 fn tells_of_all(forest: &Forest, n: usize) {
     let whole =
-        until_value("one tells of all", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
+        until_value("/forest reports a healthy forest", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
     crate::common::schema::check("forest", &whole);
     assert_eq!(whole["silent"].as_array().map(Vec::len), Some(0), "{whole:#}");
     assert_eq!(whole["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{whole:#}");
@@ -114,7 +114,7 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     stream(&client, "LONE");
     off_the_witness(&client, "LONE", 1);
     let events = until_value(
-        "it was told",
+        "the events report stream_on_witness",
         || forest.ask(1, 8223, "/events").to_string(),
         |events| events.contains("stream_on_witness"),
     );
@@ -122,15 +122,15 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
 
     forest.plant();
     forest.until_well(3);
-    assert_eq!(engine_pids(&forest)[..1], engines[..], "the founder's engine was not started again");
-    assert_eq!(process_of(&forest, "witness.conf"), witness, "nor was the witness");
+    assert_eq!(engine_pids(&forest)[..1], engines[..], "the founder's engine was restarted");
+    assert_eq!(process_of(&forest, "witness.conf"), witness, "the witness was restarted");
     // A replica is eventually placed on the witness even though there is a second node.
     let on_witness = |name: &str| {
         stream(&client, name);
         replicas(&client, name).is_some_and(|(who, _)| who.iter().any(|name| name.starts_with("w-")))
     };
     let names: Vec<_> = (0..20).map(|n| format!("PAIR{n}")).collect();
-    let placed = names.iter().find(|name| on_witness(name)).expect("one of twenty is placed on the witness");
+    let placed = names.iter().find(|name| on_witness(name)).expect("one of 20 streams should be placed on the witness");
     off_the_witness(&client, placed, 2);
     forest.until_well(3);
     tells_of_all(&forest, 1);
@@ -139,7 +139,7 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     let routes = routes_made(&forest);
     let looked = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
     let before = looked(&forest.nodes[1]);
-    until("some looks have passed", || (looked(&forest.nodes[1]) >= before + 3).then_some(()));
+    until("the agent has run for three more seconds", || (looked(&forest.nodes[1]) >= before + 3).then_some(()));
     assert_eq!(routes_made(&forest), routes);
 
     // A witness that is down cannot relay its own peer-remove request, so an admin server relays it.
@@ -147,16 +147,16 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     fs::write(&broken, "").unwrap();
     process::signal(process_of(&forest, "witness.conf").unwrap(), Signal::KILL);
     forest.plant();
-    until_value("nobody keeps a witness", || founding(&forest), |record| record["witness"].is_null());
+    until_value("the cluster record has no witness", || founding(&forest), |record| record["witness"].is_null());
     forest.until_well(3);
     assert_eq!(engine_pids(&forest)[..2], engines[..]);
     let log = forest.nodes[0].log();
     assert!(log.contains("by a companion"), "{log}");
-    until("the companion has left", || process_of(&forest, "companion.conf").is_none().then_some(()));
+    until("the admin server has stopped", || process_of(&forest, "companion.conf").is_none().then_some(()));
     assert_eq!(process_of(&forest, "witness.conf"), None);
     let size = || forest.ask(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
-    until_value("the first server knows of three", size, |size| *size == 3);
+    until_value("the first server reports a meta group of three", size, |size| *size == 3);
     let messages = || replicas(&client, "LONE").map(|(_, messages)| messages);
-    until_value("the message is there", messages, |messages| *messages == Some(1));
+    until_value("the stream still has its message", messages, |messages| *messages == Some(1));
     stop(forest);
 }

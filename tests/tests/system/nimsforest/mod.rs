@@ -76,7 +76,7 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
     assert!(view.contains("grove-node-1"), "{view}");
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
-    assert!(!grove.log().contains("action=Kill"), "its TERM was heard: {}", grove.log());
+    assert!(!grove.log().contains("action=Kill"), "NimsForest should stop on SIGTERM without being killed: {}", grove.log());
 }
 
 #[test]
@@ -90,11 +90,11 @@ fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
     fs::write(&kept, "data").unwrap();
     process::signal(grove.engine_pid(), Signal::KILL);
     let check = until_value(
-        "it is said what it failed of",
+        "the check reports the repeated failures",
         || grove.check("engine:process"),
         |check| check["output"].as_str().is_some_and(|output| output.contains("failed 3 times")),
     );
-    assert_eq!(check["status"], "fail", "a nats-server in its place is no NimsForest: {check:#}");
+    assert_eq!(check["status"], "fail", "the check should fail while only the standby server runs: {check:#}");
     assert_eq!(check["reason"], "engine_exited");
     assert!(check["output"].as_str().unwrap().contains("exit code 7"), "{check:#}");
     grove.until_pass();

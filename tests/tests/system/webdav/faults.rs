@@ -14,7 +14,7 @@ use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
 use crate::bench::{Bench, elsewhere, mark, marked};
 use crate::webdav_common::dav::Dav;
 
-/// An HTTP client that runs `meanwhile` before request number `at`, to simulate a pause.
+/// An HTTP client that runs `during_pause` before request number `pause_at`, to simulate a pause.
 struct Sleepy {
     inner: Box<dyn Http>,
     at: usize,
@@ -51,7 +51,7 @@ fn suspended_writer_does_not_overwrite_a_later_update() {
     assert!((15..100).contains(&at), "{at} requests");
 }
 
-/// Runs one update that is suspended before request `at`. Returns `false` if the update made no such request.
+/// Runs one update that is suspended before request `pause_at`. Returns `false` if the update made no such request.
 fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
     let bench = Arc::new(Dav::new(apache, client));
     let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), Limits::default());
@@ -69,11 +69,11 @@ fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
         mark(&door, &*virtual_clock, &elsewhere("other"), &other_limits, "other").unwrap();
     };
     let http = Arc::new(Sleepy::new(Arc::clone(client), at, meanwhile));
-    mark(&*bench.over(Arc::clone(&http)), &*clock, &elsewhere("sleepy"), &limits, "second")
-        .unwrap_or_else(|err| panic!("asleep before request {at}: {err}"));
+    mark(&*bench.over(Arc::clone(&http)), &*clock, &elsewhere("paused"), &limits, "second")
+        .unwrap_or_else(|err| panic!("paused before request {at}: {err}"));
     let struck = http.calls.load(Ordering::SeqCst) > at;
     for name in ["first", "second"].into_iter().chain(struck.then_some("other")) {
-        assert!(marked(&bench.registry(), name), "asleep before request {at}: {name} is lost");
+        assert!(marked(&bench.registry(), name), "paused before request {at}: update {name} was lost");
     }
     struck
 }
@@ -137,8 +137,8 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     }));
     let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
     let begun = clock.boottime();
-    mark(&*door, &clock, &elsewhere("laptop"), &limits, "laptop").unwrap();
-    assert!(clock.boottime() - begun >= limits.stale, "it did not wait for the one who has the lease");
+    mark(&*door, &clock, &elsewhere("cli"), &limits, "cli").unwrap();
+    assert!(clock.boottime() - begun >= limits.stale, "the writer did not wait for the lease holder");
     assert_eq!(bench.leftovers(), [""; 0]);
 }
 
@@ -156,7 +156,7 @@ fn server_that_always_fails_a_request_is_reported_as_unfit() {
         }));
     let clock = VirtualClock::new(Timestamp::now());
     let begun = clock.boottime();
-    let err = mark(&*door, &clock, &elsewhere("laptop"), &Limits::default(), "laptop").unwrap_err();
+    let err = mark(&*door, &clock, &elsewhere("cli"), &Limits::default(), "cli").unwrap_err();
     assert_eq!(err.reason(), Some(Reason::RegistryServerUnfit), "{err}");
     assert!(clock.boottime() - begun < Duration::from_secs(20));
     assert_eq!(bench.leftovers(), [""; 0]);

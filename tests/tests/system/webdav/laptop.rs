@@ -43,7 +43,7 @@ fn record(apache: &Apache) {
 fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
     let apache = Apache::start(Setup { tls: true, ..Setup::default() });
     let mut laptop = Laptop::new(&apache, "registry.json");
-    assert_eq!(laptop.refused(PASSWORD), "registry_unreachable", "an unknown certificate");
+    assert_eq!(laptop.refused(PASSWORD), "registry_unreachable", "an untrusted certificate should be refused");
     laptop.certificate = Some(apache.certificate());
     assert_eq!(laptop.refused("wrong"), "registry_wrong_password");
     assert_eq!(laptop.says(PASSWORD, &["list"]), (Some(0), json!({"forests": []})));
@@ -71,7 +71,7 @@ fn status_finds_and_queries_a_node_that_registered_itself() {
     let laptop = Laptop::new(&apache, "registry.json");
     // Retry, because an agent that does not respond for a few seconds is reported as unreachable.
     let (_, status) = until_value(
-        "the node is found and well",
+        "status finds the node and reports it healthy",
         || laptop.says(PASSWORD, &["status", "grove"]),
         |(code, status)| *code == Some(0) && status["status"] == "pass",
     );

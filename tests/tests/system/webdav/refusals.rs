@@ -116,7 +116,7 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
                 .unwrap();
         };
         // The ETag is weak for only one second, which can pass before the read under load.
-        let weak = until("its ETag is weak", || {
+        let weak = until("the file's ETag is weak", || {
             aged(0);
             Some(tag()).filter(is_weak)
         });
@@ -129,12 +129,12 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
         assert_eq!(
             put(&door, &Base::Tag(strong.clone())).unwrap_err().kind,
             Kind::Changed,
-            "it has changed since"
+            "a stale ETag should be rejected"
         );
         // Use a weak ETag for a file that changed much later.
         let old = Tag(strong.0.map(|strong| format!("W/{strong}")));
         assert_eq!(put(&door, &Base::Tag(old)).unwrap_err().kind, Kind::Changed);
-        put(&door, &Base::Tag(Tag(None))).expect("where the server tells no state there is no condition");
+        put(&door, &Base::Tag(Tag(None))).expect("a write without an ETag should be unconditional");
     }
 }
 
@@ -212,7 +212,7 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
     let (mut apache, door) = start();
     door.list("").unwrap();
     apache.kill();
-    assert_eq!(door.list("").unwrap_err().kind, Kind::Ambiguous, "it has answered before");
+    assert_eq!(door.list("").unwrap_err().kind, Kind::Ambiguous, "a lost connection should be ambiguous");
     let err = apache.door("registry.json").list("").unwrap_err();
     assert_eq!((err.kind, err.reason()), (Kind::Unreachable, Reason::RegistryUnreachable));
     assert!(told(&err).contains("no connection"), "{}", told(&err));
@@ -254,7 +254,7 @@ fn secrets_document_is_updated_like_the_registry() {
     let found = read::<Secrets>(&door, &SystemClock, &limits, &options.files).unwrap();
     assert_eq!(found.doc.record().unwrap().founder, "grove-node-1");
     let names = fs::read_dir(apache.root().join("secrets")).unwrap().count();
-    assert_eq!(names, 2, "the document and its last good copy");
+    assert_eq!(names, 2, "expected the document and its last good copy");
     assert!(read::<Registry>(&door, &SystemClock, &limits, &Files::default()).is_err());
     assert!(Registry::parse(b"{}").is_ok());
 }

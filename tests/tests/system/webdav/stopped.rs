@@ -111,7 +111,7 @@ impl Writer {
     /// Waits for the next `count` acknowledged updates and returns their names.
     fn acknowledged(&mut self, count: usize) -> Vec<String> {
         let names: Vec<String> = self.names().take(count).collect();
-        assert_eq!(names.len(), count, "the writer ended by itself");
+        assert_eq!(names.len(), count, "the writer process exited early");
         names
     }
 
@@ -152,5 +152,5 @@ fn write(url: &str) -> ! {
         // This fails and ends the process once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the update loop never returns")
 }

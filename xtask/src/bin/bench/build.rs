@@ -52,24 +52,24 @@ impl Laptop {
         let output =
             command.output().with_context(|| format!("failed to run {}", self.morpheus.display()))?;
         let told = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{args:?}: {told}{}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_str(&told).with_context(|| format!("{args:?} answered no JSON: {told}"))
+        ensure!(output.status.success(), "{args:?} failed: {told}{}", String::from_utf8_lossy(&output.stderr));
+        serde_json::from_str(&told).with_context(|| format!("{args:?} printed invalid JSON: {told}"))
     }
 
     /// Returns the addresses of a forest's nodes, in node order.
     pub(crate) fn addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
         let status = self.done(&["status", forest])?;
-        let nodes = status["nodes"].as_array().context("no nodes in the status")?;
+        let nodes = status["nodes"].as_array().context("`morpheus status` lists no nodes")?;
         let ips: Option<Vec<_>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
-        ips.context("a node without an address")
+        ips.context("a node in `morpheus status` has no valid address")
     }
 
-    /// Runs the agent subcommand `word` for `node` to completion.
+    /// Runs the agent subcommand `subcommand` for `node` to completion.
     pub(crate) fn done_at(&self, forest: &str, node: &str, word: &str) -> anyhow::Result<()> {
         let dir = self.state.path().join("morpheus/local/forests").join(forest).join(node);
         let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
         let output = command.args([word, "--config"]).arg(dir.join("agent.yaml")).output()?;
-        ensure!(output.status.success(), "{word} at {node}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(output.status.success(), "{word} failed on {node}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 

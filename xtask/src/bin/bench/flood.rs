@@ -14,7 +14,7 @@ const REQUESTS: usize = 1000;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!(
-        "== /health beside {CONNECTIONS} connections, half of them with half a request, {REQUESTS} requests each"
+        "== /health with {CONNECTIONS} stalled connections (half sent a partial request), {REQUESTS} requests"
     );
     let mut grove = node("grove-node-1", &nats::server()).start();
     grove.until_pass();
@@ -22,9 +22,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let flood = Flood::start(grove.health_address(), CONNECTIONS);
     let (mut flooded, beside) = (ask(&grove)?, process::memory(grove.agent_pid()));
     drop(flood);
-    row("beside the flood", &mut flooded);
-    row("nobody else asks", &mut quiet);
-    println!("  the agent's memory: {} MiB beside the flood, {} MiB before", beside >> 20, before >> 20);
+    row("during the flood", &mut flooded);
+    row("without other connections", &mut quiet);
+    println!("  agent memory: {} MiB during the flood, {} MiB before", beside >> 20, before >> 20);
     grove.stop();
     Ok(())
 }
@@ -33,7 +33,7 @@ fn ask(node: &Node) -> anyhow::Result<Vec<Duration>> {
     let mut times = Vec::with_capacity(REQUESTS);
     for _ in 0..REQUESTS {
         let begun = Instant::now();
-        node.get("/health").context("no answer")?;
+        node.get("/health").context("/health did not respond")?;
         times.push(begun.elapsed());
     }
     Ok(times)

@@ -27,7 +27,8 @@ const PAIRS: usize = 3;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!(
-        "== grow over {NODES} nodes, {DEAD} dead, {SLOW} slow ({PAIRS} pairs, in turn); the deadline of one answer is {DEADLINE:?}"
+        "== grow over {NODES} nodes, {DEAD} unreachable, {SLOW} slow ({PAIRS} alternating pairs); \
+         request timeout {DEADLINE:?}"
     );
     let runtime = tokio::runtime::Runtime::new()?;
     let network = rand::random_range(120..=126);
@@ -54,16 +55,16 @@ pub(crate) fn run() -> anyhow::Result<()> {
         command.current_dir(dir.path()).env_clear().env("HOME", dir.path());
         let output = command.output()?;
         ours.push(begun.elapsed());
-        let report: Value = serde_json::from_slice(&output.stdout).context("a report")?;
+        let report: Value = serde_json::from_slice(&output.stdout).context("`morpheus grow` printed invalid JSON")?;
         ensure!(report["reachable_nodes"] == NODES - DEAD && report["total_nodes"] == NODES, "{report:#}");
 
         let begun = Instant::now();
         let answered = runtime.block_on(one_by_one(network))?;
         sequential.push(begun.elapsed());
-        ensure!(answered == usize::from(NODES - DEAD), "{answered} answered");
+        ensure!(answered == usize::from(NODES - DEAD), "unexpected number of responding agents: {answered}");
     }
-    super::row("morpheus grow: all at once, the whole command", &mut ours);
-    super::row("one node after the other, the asking alone", &mut sequential);
+    super::row("morpheus grow: concurrent probes, whole command", &mut ours);
+    super::row("sequential probes, requests only", &mut sequential);
     Ok(())
 }
 

@@ -19,7 +19,7 @@ const ROUNDS: usize = 5;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!(
-        "== /health over {CONNECTIONS} connections, {ROUNDS} rounds of {REQUESTS} requests each, in turn"
+        "== /health over {CONNECTIONS} connections, {ROUNDS} alternating rounds of {REQUESTS} requests each"
     );
     let (backing, mountpoint) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let mirror = HangFs::mount(backing.path(), mountpoint.path())?;
@@ -40,7 +40,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     mirror.resume();
     ours.print("forest-agent: /health");
-    hanging.print("the same while the share hangs");
+    hanging.print("/health while the share hangs");
     theirs.print("nats-server: /healthz");
     grove.stop();
     Ok(())
@@ -58,7 +58,7 @@ impl Rounds {
         let begun = Instant::now();
         let asked = std::thread::scope(|scope| {
             let all: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(|| ask(address, path))).collect();
-            all.into_iter().map(|one| one.join().expect("it ends")).collect::<Result<Vec<_>, _>>()
+            all.into_iter().map(|one| one.join().expect("a client thread panicked")).collect::<Result<Vec<_>, _>>()
         })?;
         self.took += begun.elapsed();
         self.times.extend(asked.into_iter().flatten());
@@ -66,9 +66,9 @@ impl Rounds {
     }
 
     fn print(mut self, what: &str) {
-        #[expect(clippy::cast_precision_loss, reason = "some thousands")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let rate = self.times.len() as f64 / self.took.as_secs_f64();
-        row(&format!("{what}, {rate:.0} a second"), &mut self.times);
+        row(&format!("{what}, {rate:.0} requests/s"), &mut self.times);
     }
 }
 
@@ -91,14 +91,14 @@ fn answer(from: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
     let (mut line, mut length) = (String::new(), None);
     from.read_line(&mut line)?;
     // Under this load, nats-server occasionally responds with 500.
-    ensure!(line.contains(" 200 ") || line.contains(" 500 "), "it answers {line:?}");
+    ensure!(line.contains(" 200 ") || line.contains(" 500 "), "unexpected HTTP status line {line:?}");
     while line != "\r\n" {
         line.clear();
-        ensure!(from.read_line(&mut line)? > 0, "an answer that was cut short");
+        ensure!(from.read_line(&mut line)? > 0, "the HTTP response is truncated");
         let value =
             line.to_ascii_lowercase().strip_prefix("content-length:").map(|value| value.trim().parse());
         length = value.transpose()?.or(length);
     }
-    let mut body = vec![0; length.context("an answer without a length")?];
+    let mut body = vec![0; length.context("the HTTP response has no Content-Length")?];
     Ok(from.read_exact(&mut body)?)
 }

@@ -74,7 +74,7 @@ impl Drop for Looped {
 }
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== one of three servers killed with -9 ({ROUNDS} rounds, in turn)");
+    println!("== one of three servers killed with SIGKILL ({ROUNDS} alternating rounds)");
     let shares = tempfile::tempdir()?;
     let mut forests = Vec::new();
     for round in 0..ROUNDS {
@@ -86,18 +86,18 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut all: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
     let mut note = |what: String, took| all.entry(what).or_default().push(took);
     for (ours, bare) in &mut forests {
-        for (role, leads) in [("a follower", false), ("the stream's leader", true)] {
+        for (role, leads) in [("follower", false), ("stream leader", true)] {
             for (who, (taken, well)) in [("now", kill(ours, leads)?), ("bare", kill(bare, leads)?)] {
-                note(format!("{role}, to a message taken: {who}"), taken);
-                note(format!("{role}, to well: {who}"), well);
+                note(format!("{role}, until a publish is acknowledged: {who}"), taken);
+                note(format!("{role}, until healthy: {who}"), well);
             }
         }
         ours[0].stop();
-        until("the others have a leader", || has_another_leader(&ours[1], &ours[0].id).then_some(()));
+        until("a new meta leader is elected", || has_another_leader(&ours[1], &ours[0].id).then_some(()));
         let begun = Instant::now();
         ours[0].start();
         ours[0].until_pass();
-        note("a whole node started, to well: now".to_owned(), begun.elapsed());
+        note("node restart, until healthy: now".to_owned(), begun.elapsed());
     }
     all.iter_mut().for_each(|(what, times)| row(what, times));
     Ok(())
@@ -128,30 +128,30 @@ fn clients(server: &impl Server) -> SocketAddr {
 }
 
 fn with_stream<S: Server>(servers: Vec<S>) -> Vec<S> {
-    until("all are well", || servers.iter().all(S::is_well).then_some(()));
+    until("all servers are healthy", || servers.iter().all(S::is_well).then_some(()));
     let config = stream::Config { name: STREAM.to_owned(), num_replicas: 3, ..Default::default() };
     Client::connect(&[clients(&servers[0])]).run(|jetstream| async move { make(&jetstream, config).await });
     servers
 }
 
-/// Kills the stream's leader if `leads` is set, and otherwise a server that leads neither the stream nor the meta
+/// Kills the stream's leader if `kill_leader` is set, and otherwise a server that leads neither the stream nor the meta
 /// group. Returns the times until it accepts a message and until it is healthy.
 fn kill<S: Server>(servers: &[S], leads: bool) -> anyhow::Result<(Duration, Duration)> {
     let client = Client::connect(&[clients(&servers[0])]);
     let stream = client.run(|jetstream| async move { existing(&jetstream, STREAM).await });
-    let leader = stream.cached_info().cluster.clone().and_then(|group| group.leader).context("no leader")?;
+    let leader = stream.cached_info().cluster.clone().and_then(|group| group.leader).context("the stream has no leader")?;
     let group = http::get(SocketAddr::new(servers[0].ip(), 8222), "/jsz")?.json();
     let of_group = group["meta_cluster"]["leader"].as_str().unwrap_or_default();
     let is_meant =
         |n| if leads { leader.ends_with(n) } else { !leader.ends_with(n) && !of_group.ends_with(n) };
-    let (_, victim) = ('1'..).zip(servers).find(|(n, _)| is_meant(*n)).context("nobody to kill")?;
-    let pid = victim.pid().context("no server runs")?;
+    let (_, victim) = ('1'..).zip(servers).find(|(n, _)| is_meant(*n)).context("no server has the requested role")?;
+    let pid = victim.pid().context("nats-server is not running")?;
     let begun = Instant::now();
     process::signal(pid, Signal::KILL);
-    until("it has ended", || (!process::runs(pid)).then_some(()));
+    until("the killed server has exited", || (!process::runs(pid)).then_some(()));
     let publisher = Publisher::start(vec![clients(victim)], STREAM);
     let (mut taken, mut well) = (None, None);
-    let times = until("it is back", || {
+    let times = until("the killed server has recovered", || {
         let is_well = || victim.pid().is_some_and(|now| now != pid) && victim.is_well();
         taken = taken.or_else(|| (publisher.count() > 0).then(|| begun.elapsed()));
         well = well.or_else(|| is_well().then(|| begun.elapsed()));

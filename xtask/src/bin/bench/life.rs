@@ -24,12 +24,12 @@ const STREAMS: [(&str, usize); 2] = [("one", 1), ("three", 3)];
 type Times = Vec<(String, Duration)>;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== the life of a forest of three ({ROUNDS} rounds, in turn)");
+    println!("== lifecycle operations on a three-node forest ({ROUNDS} alternating rounds)");
     let builds = builds();
     let mut all: BTreeMap<(usize, String, &str), Vec<Duration>> = BTreeMap::new();
     for _ in 0..ROUNDS {
         for build in &builds {
-            let lived = live(&build.laptop()?).with_context(|| format!("the build {}", build.name))?;
+            let lived = live(&build.laptop()?).with_context(|| format!("failed with build `{}`", build.name))?;
             for (n, (what, took)) in lived.into_iter().enumerate() {
                 all.entry((n, what, build.name)).or_default().push(took);
             }
@@ -51,24 +51,24 @@ fn live(laptop: &Laptop) -> anyhow::Result<Times> {
         let config = stream::Config { name: name.to_owned(), num_replicas: copies, ..Default::default() };
         client.run(|jetstream| async move { make(&jetstream, config).await });
     }
-    let mut times = under_load("upgrade", &at, || laptop.done(&["upgrade", "bench", "--engine", &new]))?;
+    let mut times = under_load("upgrade", &at, || laptop.done(&["upgrade", "bench", "--engine-binary", &new]))?;
 
     // Worst case: the node with a stream's only replica is the one that restarts and that leaves first.
     let lone = client.run(|jetstream| async move { existing(&jetstream, "one").await });
     let holder = lone.cached_info().cluster.as_ref().and_then(|group| group.leader.clone());
     let node = |index: usize| format!("bench-node-{}", index % 3 + 1);
-    let first = (0..3).find(|index| holder == Some(node(*index))).context("nobody has the stream")?;
+    let first = (0..3).find(|index| holder == Some(node(*index))).context("no node hosts the R1 stream")?;
     let idle: Vec<_> = (0..IDLE_CLIENTS).map(|_| Client::connect(&at[first..=first])).collect();
     times.extend(under_load("restart", &at, || laptop.done_at("bench", &node(first), "restart"))?);
     drop(idle);
     let mut left = Duration::ZERO;
-    times.extend(under_load("shrink from three to one", &at, || {
+    times.extend(under_load("shrink from 3 nodes to 1", &at, || {
         let begun = Instant::now();
         laptop.done_at("bench", &node(first), "leave")?;
         left = begun.elapsed();
         laptop.done(&["shrink", "bench", &node(first), &node(first + 1)])
     })?);
-    times.push(("leave, one of three".to_owned(), left));
+    times.push(("leave, 1 of 3 nodes".to_owned(), left));
     laptop.done(&["teardown", "bench"])?;
     Ok(times)
 }
@@ -88,7 +88,7 @@ fn under_load<T>(
     let publishers = STREAMS.map(|(name, _)| Publisher::start(at.to_vec(), name));
     let goes_on = |publisher: &Publisher| {
         let count = publisher.count();
-        until("the stream takes messages", || (publisher.count() > count).then_some(()));
+        until("the stream acknowledges messages", || (publisher.count() > count).then_some(()));
     };
     publishers.iter().for_each(goes_on);
     let begun = Instant::now();
@@ -98,8 +98,8 @@ fn under_load<T>(
     for ((name, copies), published) in STREAMS.into_iter().zip(publishers.map(Publisher::stop)) {
         let kept = client.run(|jetstream| async move { numbers(&jetstream, name).await });
         let lost = published.acknowledged.iter().filter(|number| !kept.contains(number)).count();
-        ensure!(lost == 0, "{what}: the stream {name} has lost {lost} acknowledged messages");
-        times.push((format!("{what}, longest gap of R{copies}"), published.longest_gap));
+        ensure!(lost == 0, "{what}: stream {name} lost {lost} acknowledged messages");
+        times.push((format!("{what}, longest R{copies} write gap"), published.longest_gap));
     }
     Ok(times)
 }

@@ -1,5 +1,5 @@
 //! The benchmarks of `make bench`. Each is measured alternately with its baseline in the same run.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark is there to print")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "benchmarks print their results")]
 
 mod build;
 mod flood;
@@ -53,19 +53,19 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("flood", flood::run),
         ("updates", updates),
         ("webdav", webdav::run),
-        ("crowd", webdav::crowd),
+        ("concurrent-register", webdav::crowd),
         ("plant", plant::run),
-        ("founding", plant::founding),
+        ("bootstrap", plant::founding),
         ("routes", routes::run),
         ("grow", grow::run),
-        ("life", life::run),
+        ("lifecycle", life::run),
         ("killed", killed::run),
-        ("rest", rest::run),
+        ("idle", rest::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| all.iter().all(|(known, _)| known != name)) {
         let known: Vec<_> = all.iter().map(|(known, _)| *known).collect();
-        bail!("no benchmark `{name}`; there are: {}", known.join(", "));
+        bail!("unknown benchmark `{name}`; available benchmarks: {}", known.join(", "));
     }
     let mut chosen =
         all.iter().filter(|(known, _)| names.is_empty() || names.iter().any(|name| name == known));
@@ -74,13 +74,13 @@ fn run(names: &[String]) -> anyhow::Result<()> {
 
 /// Compares the time from exec to a ready node with the time until a bare nats-server passes `/healthz`.
 fn start_to_healthy() -> anyhow::Result<()> {
-    println!("== start to healthy ({PAIRS} pairs, in turn)");
+    println!("== time from start until healthy ({PAIRS} alternating pairs)");
     let server = nats::server();
     let (mut ours, mut bare) = (Vec::new(), Vec::new());
     for _ in 0..PAIRS {
         let begun = Instant::now();
         let mut grove = node("grove-node-1", &server).start();
-        until("it is ready", || grove.get("/readyz").filter(|answer| answer.code == 200));
+        until("the agent is ready", || grove.get("/readyz").filter(|answer| answer.code == 200));
         ours.push(begun.elapsed());
         let ip = grove.ip;
         grove.stop();
@@ -92,21 +92,21 @@ fn start_to_healthy() -> anyhow::Result<()> {
             .arg(&store)
             .stderr(Stdio::null())
             .spawn()?;
-        until("it answers", || {
+        until("nats-server passes /healthz", || {
             http::get((ip, 8222).into(), "/healthz").ok().filter(|answer| answer.code == 200)
         });
         bare.push(begun.elapsed());
         child.kill()?;
         child.wait()?;
     }
-    row("agent: entry, config tested, engine, /readyz", &mut ours);
+    row("agent: register, validate config, start engine, /readyz", &mut ours);
     row("bare nats-server: /healthz", &mut bare);
     Ok(())
 }
 
 /// Compares the full registry update algorithm with a plain flock, temporary file and rename.
 fn updates() -> anyhow::Result<()> {
-    println!("== registry updates, {THREADS} threads x {UPDATES}, whole run ({PAIRS} pairs, in turn)");
+    println!("== registry updates, {THREADS} threads x {UPDATES}, total time ({PAIRS} alternating pairs)");
     let (mut ours, mut bare) = (Vec::new(), Vec::new());
     for _ in 0..PAIRS {
         let dir = tempfile::tempdir()?;
@@ -131,39 +131,39 @@ fn contend(dir: &Path, one: fn(&Path, &str)) -> anyhow::Result<Duration> {
     let took = begun.elapsed();
     let text = fs::read_to_string(dir.join("registry.json"))?;
     let kept = text.matches("\"mark-").count();
-    anyhow::ensure!(kept == THREADS * UPDATES, "{kept} of {} updates were kept", THREADS * UPDATES);
+    anyhow::ensure!(kept == THREADS * UPDATES, "{kept} of {} updates were preserved", THREADS * UPDATES);
     Ok(took)
 }
 
 fn marked(text: &[u8], mark: &str) -> Vec<u8> {
-    let mut json: serde_json::Value = serde_json::from_slice(text).expect("it parses");
+    let mut json: serde_json::Value = serde_json::from_slice(text).expect("failed to parse the registry");
     json[format!("mark-{mark}")] = true.into();
     format!("{json:#}\n").into_bytes()
 }
 
 fn leased(dir: &Path, mark: &str) {
     let queue = Arc::new(Queue::new(dir.join("queue.lock")));
-    let door = FsDoor::open(dir, Some(queue)).expect("it opens");
+    let door = FsDoor::open(dir, Some(queue)).expect("failed to open the registry directory");
     let owner = Owner::current("bench");
     let limits = Limits { queue_wait: Duration::from_secs(120), ..Limits::default() };
     let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
     let change = |registry: &Registry| -> Result<Option<Registry>, std::convert::Infallible> {
         let text = marked(registry.render().as_bytes(), mark);
-        Ok(Some(Registry::parse(&text).expect("it parses")))
+        Ok(Some(Registry::parse(&text).expect("failed to parse the registry")))
     };
-    update(&door, &SystemClock, &owner, &limits, &options, change).expect("it is written");
+    update(&door, &SystemClock, &owner, &limits, &options, change).expect("failed to update the registry");
 }
 
-#[expect(clippy::disallowed_methods, reason = "the bare lock that the registry's algorithm is compared with")]
+#[expect(clippy::disallowed_methods, reason = "a plain flock is the baseline of this benchmark")]
 fn flocked(dir: &Path, mark: &str) {
     let path = dir.join("registry.json");
-    let lock = fs::File::create(dir.join("lock")).expect("a lock file");
-    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).expect("it is locked");
-    let text = marked(&fs::read(&path).expect("it is read"), mark);
+    let lock = fs::File::create(dir.join("lock")).expect("failed to create the lock file");
+    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).expect("failed to take the lock");
+    let text = marked(&fs::read(&path).expect("failed to read the registry"), mark);
     let temp = dir.join("new");
-    fs::write(&temp, text).expect("it is written");
-    fs::File::open(&temp).and_then(|file| file.sync_all()).expect("it is synced");
-    fs::rename(&temp, &path).expect("it is renamed");
+    fs::write(&temp, text).expect("failed to write the temporary file");
+    fs::File::open(&temp).and_then(|file| file.sync_all()).expect("failed to sync the temporary file");
+    fs::rename(&temp, &path).expect("failed to rename the temporary file");
 }
 
 pub(crate) fn row(what: &str, times: &mut [Duration]) {
@@ -172,9 +172,9 @@ pub(crate) fn row(what: &str, times: &mut [Duration]) {
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
-            reason = "an index below the length"
+            reason = "the result is a valid index"
         )]
-        #[expect(clippy::cast_precision_loss, reason = "some thousands")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let index = ((times.len() - 1) as f64 * part) as usize;
         format!("{:9.3} ms", times[index].as_secs_f64() * 1e3)
     };

@@ -20,7 +20,7 @@ const NEXT_VOTE: Duration = Duration::from_secs(4);
 pub(crate) fn run() -> anyhow::Result<()> {
     let builds = builds();
     for nodes in [1, 3, 5] {
-        println!("== a forest of {nodes} to usable JetStream ({ROUNDS} rounds, in turn)");
+        println!("== {nodes}-node forest, until JetStream is usable ({ROUNDS} alternating rounds)");
         let mut times = vec![Vec::new(); builds.len()];
         let mut bare = Vec::new();
         for _ in 0..ROUNDS {
@@ -39,13 +39,13 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// Bootstraps many single-node forests. The slow runs show how often the first election fails.
 pub(crate) fn founding() -> anyhow::Result<()> {
-    println!("== a lone founder and its witness ({FOUNDINGS} plantings)");
+    println!("== bootstrap of a single-node forest with its witness ({FOUNDINGS} runs)");
     let build = &builds()[0];
     let server = nats::server();
     let mut times: Vec<_> = (0..FOUNDINGS).map(|_| planted(build, 1, &server)).collect::<Result<_, _>>()?;
     let late = times.iter().filter(|took| **took >= NEXT_VOTE).count();
     let name = server.file_name().unwrap_or_default().display();
-    row(&format!("{name}, {late} needed a second vote: now"), &mut times);
+    row(&format!("{name}, {late} needed a second election: now"), &mut times);
     Ok(())
 }
 
@@ -84,7 +84,7 @@ fn scripted(nodes: u8) -> anyhow::Result<Duration> {
     }
     for n in 1..=nodes {
         let monitor: SocketAddr = (address(n), 8222).into();
-        until("its JetStream is usable", || {
+        until("JetStream is usable", || {
             let jsz = http::get(monitor, "/jsz").ok()?.json();
             let usable =
                 nodes == 1 || jsz["meta_cluster"]["leader"].as_str().is_some_and(|leader| !leader.is_empty());

@@ -16,7 +16,7 @@ const ROUNDS: usize = 10;
 const NODES: usize = 64;
 /// The number of concurrent processes.
 const AT_ONCE: usize = 16;
-/// The registration script of `xtask/vm/classic.yaml`, generalized to any node. Its arguments are the registry path,
+/// The registration script of `xtask/vm/baseline.yaml`, generalized to any node. Its arguments are the registry path,
 /// the node id and the node's address.
 const CLASSIC: &str = r#"set -e
 exec 9>"$1.lock"
@@ -27,7 +27,7 @@ mv "$1.new" "$1"
 "#;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== {NODES} nodes register on a local disk, {AT_ONCE} at a time ({ROUNDS} rounds, in turn)");
+    println!("== {NODES} nodes register on a local disk, {AT_ONCE} at a time ({ROUNDS} alternating rounds)");
     let builds = builds();
     let mut times = vec![Vec::new(); builds.len() + 1];
     for _ in 0..ROUNDS {
@@ -41,7 +41,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
         times[builds.len()].push(round(|bench, node| {
             let mut command = Command::new("sh");
-            command.args(["-c", CLASSIC, "classic"]).arg(bench.registry());
+            command.args(["-c", CLASSIC, "baseline"]).arg(bench.registry());
             command.arg(id(node)).arg(address(node));
             Ok(command)
         })?);
@@ -99,7 +99,7 @@ fn round(command: impl Fn(&Bench, usize) -> anyhow::Result<Command>) -> anyhow::
     let begun = Instant::now();
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(|| work(&commands, &next))).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("it ends"))
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
     let took = begun.elapsed();
     entered(&bench.registry())?;
@@ -108,8 +108,8 @@ fn round(command: impl Fn(&Bench, usize) -> anyhow::Result<Command>) -> anyhow::
 
 fn work(commands: &[std::sync::Mutex<Command>], next: &AtomicUsize) -> anyhow::Result<()> {
     while let Some(command) = commands.get(next.fetch_add(1, Ordering::Relaxed)) {
-        let mut command = command.lock().expect("nobody else has it");
-        let output = command.stdin(Stdio::null()).output().context("it cannot be started")?;
+        let mut command = command.lock().expect("the command's mutex is poisoned");
+        let output = command.stdin(Stdio::null()).output().context("failed to start the registration command")?;
         ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())

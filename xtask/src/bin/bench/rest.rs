@@ -23,7 +23,7 @@ const LOOKED_AT: Duration = Duration::from_secs(60);
 const SCRAPED: u64 = 15;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== an agent at rest, in a forest of three without clients: the middle one of the three");
+    println!("== idle agent in a three-node forest without clients (median of the three agents)");
     let (server, dir) = (nats::server().display().to_string(), tempfile::tempdir()?);
     let (mut laptops, mut all) = (Vec::new(), Vec::new());
     for build in builds() {
@@ -47,7 +47,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             pass(Duration::from_secs(SCRAPED));
         }
         for (name, look) in looks {
-            println!("  {name:<8} {}", look.join().expect("it ends")?);
+            println!("  {name:<8} {}", look.join().expect("a measurement thread panicked")?);
         }
         Ok(())
     })
@@ -85,18 +85,18 @@ fn rest(agents: &[u32]) -> anyhow::Result<String> {
     let memory = middle(agents.iter().map(|pid| process::memory(*pid)).collect());
     let file = agents.first().map(|pid| fs::metadata(format!("/proc/{pid}/exe")));
     // A tick is a hundredth of a second.
-    #[expect(clippy::cast_precision_loss, reason = "some thousands at most")]
+    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
     let cpu = ticks as f64 / LOOKED_AT.as_secs_f64();
     Ok(format!(
-        "{:.1} MB of memory, {} threads, for moments {}, {cpu:.2} % of a core, its file {:.1} MB",
+        "{:.1} MB of memory, {} to {} threads, {cpu:.2} % of a core, {:.1} MB binary",
         megabytes(memory),
-        threads.first().context("no agent runs")?,
+        threads.first().context("no agent is running")?,
         threads[threads.len() - 1],
-        megabytes(file.context("no agent runs")??.len()),
+        megabytes(file.context("no agent is running")??.len()),
     ))
 }
 
-#[expect(clippy::disallowed_methods, reason = "nothing is waited for: what happens in that time is measured")]
+#[expect(clippy::disallowed_methods, reason = "the sleep is the measurement period")]
 fn pass(time: Duration) {
     std::thread::sleep(time);
 }
@@ -106,7 +106,7 @@ fn middle(mut values: Vec<u64>) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-#[expect(clippy::cast_precision_loss, reason = "far below that")]
+#[expect(clippy::cast_precision_loss, reason = "the size is far below 2^52")]
 fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }

@@ -22,7 +22,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let server = nats::server();
     let name = server.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     println!(
-        "== {MESSAGES} messages of {BYTES} bytes from server to server, {name} ({PAIRS} pairs, in turn)"
+        "== {MESSAGES} messages of {BYTES} bytes over a route, {name} ({PAIRS} alternating pairs)"
     );
     let (mut clear, mut encrypted) = (Vec::new(), Vec::new());
     for _ in 0..PAIRS {
@@ -30,11 +30,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let authority = Authority::generate(&"grove".parse()?, Timestamp::now())?;
         encrypted.push(sent(&server, Some(&authority))?);
     }
-    for (what, mut all) in [("in clear", clear), ("encrypted", encrypted)] {
+    for (what, mut all) in [("unencrypted", clear), ("encrypted", encrypted)] {
         all.sort();
         let (took, memory) = all[all.len() / 2];
         let rate = f64::from(MESSAGES) / took.as_secs_f64();
-        println!("  {what:<56} median {rate:9.0} a second, {} MiB in the sending server", memory >> 20);
+        println!("  {what:<56} median {rate:9.0} messages/s, {} MiB in the sending server", memory >> 20);
     }
     Ok(())
 }
@@ -59,7 +59,7 @@ fn sent(server: &Path, authority: Option<&Authority>) -> anyhow::Result<(Duratio
     }
     for place in PLACES {
         let monitor: SocketAddr = (place, 8222).into();
-        until("a route stands", || {
+        until("the route is connected", || {
             let routes = http::get(monitor, "/routez").ok()?.json();
             routes["num_routes"].as_u64().filter(|count| *count > 0).map(drop)
         });
@@ -67,7 +67,7 @@ fn sent(server: &Path, authority: Option<&Authority>) -> anyhow::Result<(Duratio
     let runtime = tokio::runtime::Runtime::new()?;
     let took = runtime.block_on(through())?;
     let memory = http::get((PLACES[0], 8222).into(), "/varz")?.json()["mem"].as_u64();
-    Ok((took, memory.context("/varz tells no memory")?))
+    Ok((took, memory.context("/varz has no `mem` field")?))
 }
 
 fn config(

@@ -26,15 +26,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!("== registry over WebDAV (Apache), {WRITERS} writers x {UPDATES}");
     let naive = naive()?;
     println!(
-        "  {:<56} kept {:>3} of {ALL} in {:6.2} s",
-        "naive: GET, PUT with If-Match, again on 412",
+        "  {:<56} preserved {:>3} of {ALL} in {:6.2} s",
+        "naive: GET, PUT with If-Match, retry on 412",
         naive.0,
         naive.1.as_secs_f64()
     );
-    for (what, files) in [("WebDAV alone", false), ("the same, and as many writers on the file system", true)]
+    for (what, files) in [("WebDAV writers only", false), ("WebDAV and file system writers", true)]
     {
         let (kept, all, took) = leased(files)?;
-        println!("  {what:<56} kept {kept:>3} of {all} in {:6.2} s", took.as_secs_f64());
+        println!("  {what:<56} preserved {kept:>3} of {all} in {:6.2} s", took.as_secs_f64());
         anyhow::ensure!(kept == all, "updates were lost");
     }
     Ok(())
@@ -42,15 +42,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// Measures concurrent registration, with one commit per node and with group commit.
 pub(crate) fn crowd() -> anyhow::Result<()> {
-    println!("== {CROWDED} nodes enter themselves in the registry at one moment, over WebDAV (Apache)");
-    for (what, together) in [("one commit each", false), ("in common commits, as agents do", true)] {
+    println!("== {CROWDED} nodes register concurrently over WebDAV (Apache)");
+    for (what, together) in [("one commit per node", false), ("group commit (used by agents)", true)] {
         let apache = Apache::start(Setup::default());
         let client = Arc::new(apache.client());
         let took =
             enter(|| apache.door_over("registry.json", Arc::clone(&client)), "node", CROWDED, together);
         let registry = Registry::parse(&std::fs::read(apache.root().join("registry.json"))?)?;
         let entered = registry.entries(&CROWD.parse()?).len();
-        anyhow::ensure!(entered == CROWDED, "{entered} of {CROWDED} nodes entered themselves");
+        anyhow::ensure!(entered == CROWDED, "{entered} of {CROWDED} nodes are in the registry");
         row(what, &mut [took]);
     }
     Ok(())
@@ -67,7 +67,7 @@ fn leased(files: bool) -> anyhow::Result<(usize, usize, Duration)> {
             let (apache, client) = (&apache, Arc::clone(&client));
             scope.spawn(move || write(&apache.door_over("registry.json", client), &format!("dav{writer}")));
             if files {
-                let open = || FsDoor::open(&apache.root(), None).expect("it opens");
+                let open = || FsDoor::open(&apache.root(), None).expect("failed to open the registry directory");
                 scope.spawn(move || write(&open(), &format!("file{writer}")));
             }
         }
@@ -75,7 +75,7 @@ fn leased(files: bool) -> anyhow::Result<(usize, usize, Duration)> {
     let took = begun.elapsed();
     let registry = Registry::parse(&std::fs::read(apache.root().join("registry.json"))?)?;
     let removed = registry.forest(&"grove".parse()?).and_then(|record| record["removed"].as_object());
-    let kept = removed.context("no updates at all")?.len();
+    let kept = removed.context("the registry contains none of the updates")?.len();
     Ok((kept, if files { 2 * ALL } else { ALL }, took))
 }
 
@@ -84,12 +84,12 @@ fn write(door: &dyn Door, name: &str) {
     let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
     let owner = Owner::current(name);
     for n in 0..UPDATES {
-        let node = format!("{name}-{n}").parse().expect("an id");
+        let node = format!("{name}-{n}").parse().expect("invalid ID");
         update(door, &SystemClock, &owner, &limits, &options, |registry: &Registry| {
-            let forest = "grove".parse().expect("an id");
+            let forest = "grove".parse().expect("invalid ID");
             Ok::<_, std::convert::Infallible>(bury(registry, &forest, &node, SystemClock.now()))
         })
-        .expect("it is written");
+        .expect("failed to update the registry");
     }
 }
 
@@ -104,7 +104,7 @@ fn naive() -> anyhow::Result<(usize, Duration)> {
         let writers: Vec<_> = (0..WRITERS)
             .map(|_| scope.spawn(|| (0..UPDATES).try_for_each(|_| increment(&client, &url))))
             .collect();
-        writers.into_iter().try_for_each(|writer| writer.join().expect("a writer"))
+        writers.into_iter().try_for_each(|writer| writer.join().expect("a writer thread panicked"))
     })?;
     let took = begun.elapsed();
     Ok((std::fs::read_to_string(apache.root().join("count.json"))?.parse()?, took))
@@ -115,7 +115,7 @@ fn increment(client: &Client, url: &Url) -> anyhow::Result<()> {
     loop {
         let found = send(client, "GET", url, Vec::new(), Vec::new())?;
         let count: usize = std::str::from_utf8(&found.body)?.parse()?;
-        let etag = found.etag.context("no ETag")?;
+        let etag = found.etag.context("the GET response has no ETag")?;
         if etag.starts_with("W/") {
             SystemClock.sleep(Duration::from_millis(50));
             continue;
@@ -124,7 +124,7 @@ fn increment(client: &Client, url: &Url) -> anyhow::Result<()> {
         match send(client, "PUT", url, vec![("If-Match", etag)], body)?.status {
             412 => {}
             200..300 => return Ok(()),
-            status => anyhow::bail!("the server answers {status}"),
+            status => anyhow::bail!("PUT failed with HTTP status {status}"),
         }
     }
 }

@@ -16,7 +16,7 @@ use forest_tests::http;
 
 use crate::stage::{FOREST, Stage, number, saw};
 
-const CLASSIC: &str = include_str!("../../../vm/classic.yaml");
+const CLASSIC: &str = include_str!("../../../vm/baseline.yaml");
 /// A password that needs no escaping in fstab. The lab's default password contains spaces, punctuation and quotes.
 const PASSWORD: &str = "plain-7f3a-battery";
 /// The default number of measurement pairs. `FOREST_VM_ROUNDS` overrides it.
@@ -52,12 +52,12 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
             guests.clear();
             guests.push(guest);
             let times = times(stage, &mut guests[0])?;
-            let name = if agent { "forest-agent" } else { "classic" };
+            let name = if agent { "forest-agent" } else { "baseline" };
             saw(&format!("{name}, pair {}", pair + 1), times.shown());
             if agent { ours.push(times) } else { classic.push(times) }
         }
     }
-    for (name, all) in [("classic", &classic), ("forest-agent", &ours)] {
+    for (name, all) in [("baseline", &classic), ("forest-agent", &ours)] {
         let middle = |pick: fn(&Times) -> Duration| {
             let mut all: Vec<_> = all.iter().map(pick).collect();
             all.sort();
@@ -99,12 +99,12 @@ fn planted(stage: &mut Stage, agent: bool, vendor: &str) -> anyhow::Result<Guest
 fn times(stage: &Stage, guest: &mut Guest) -> anyhow::Result<Times> {
     let begun = Instant::now();
     let monitor = SocketAddr::new(guest.ip().into(), 8222);
-    guest.wait("its network is up", |_| {
+    guest.wait("the VM's network is up", |_| {
         let knock = TcpStream::connect_timeout(&monitor, Duration::from_millis(200));
         Ok(knock.err().is_none_or(|err| err.kind() == ErrorKind::ConnectionRefused).then_some(()))
     })?;
     let network = begun.elapsed();
-    guest.wait("NATS serves and the entry stands", |_| {
+    guest.wait("JetStream is usable and the node is registered", |_| {
         let answers = http::get(monitor, "/healthz").is_ok_and(|answer| answer.code == 200);
         let jetstream = || http::get(monitor, "/jsz").is_ok_and(|answer| jetstream_is_usable(&answer.body));
         Ok((answers && jetstream() && stage.entries().is_ok_and(|found| found.len() == 1)).then_some(()))
@@ -124,8 +124,8 @@ fn jetstream_is_usable(jsz: &str) -> bool {
 
 /// Reports where non-root users can read the password: in files after the boot, and in command lines during it.
 fn readable(guest: &Guest, agent: bool) -> anyhow::Result<()> {
-    let name = if agent { "forest-agent" } else { "classic" };
-    ensure!(guest.sh("cat /etc/morpheus/node-info.json")?.contains(FOREST), "no node-info.json");
+    let name = if agent { "forest-agent" } else { "baseline" };
+    ensure!(guest.sh("cat /etc/morpheus/node-info.json")?.contains(FOREST), "node-info.json lacks the forest ID");
     let files = guest.sh_with(
         "cat >/root/needle; find / /run -xdev -type f ! -path /root/needle ! -path /run/needle ! -path /run/seen -print0 | \
          xargs -0 grep -lFf /root/needle 2>/dev/null | xargs -r stat -c '%a %n'; true",
@@ -135,22 +135,22 @@ fn readable(guest: &Guest, agent: bool) -> anyhow::Result<()> {
         files.lines().filter(|line| !line.split(' ').next().unwrap_or_default().ends_with("00")).collect();
     let argv = guest.sh("sort -u /run/seen | grep -v '^sh -c printf' || true")?;
     saw(
-        &format!("{name}: files that others can read, with the password"),
+        &format!("{name}: files with the password that non-root users can read"),
         if open.is_empty() { "none".into() } else { open.join("; ") },
     );
     saw(
         &format!("{name}: command lines with the password"),
         if argv.is_empty() { "none".into() } else { argv.replace('\n', "; ") },
     );
-    ensure!(!agent || (open.is_empty() && argv.is_empty()), "the agent's user-data shows the password");
-    ensure!(agent || !open.is_empty(), "the search finds nothing where something is");
+    ensure!(!agent || (open.is_empty() && argv.is_empty()), "the agent's user data leaks the password");
+    ensure!(agent || !open.is_empty(), "the scan missed the baseline's known password leak");
     Ok(())
 }
 
 impl Times {
     fn shown(&self) -> String {
         format!(
-            "serves after {:.1} s, {:.1} s after its network; cloud-init done after {:.1} s",
+            "serving after {:.1} s ({:.1} s after the network came up); cloud-init done after {:.1} s",
             self.serves.as_secs_f32(),
             self.since_network.as_secs_f32(),
             self.planted.as_secs_f32()

@@ -3,7 +3,7 @@
 //!
 //! Each scenario prints its observations. A failed scenario saves the consoles and journals and is retried once. If the
 //! retry passes, it is reported as flaky.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "its results are for a person to read")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "scenarios print their results")]
 
 mod classic;
 mod cloud;
@@ -35,12 +35,12 @@ const SCENARIOS: &[Scenario] = &[
     ("power-on", Some(1), power_on::play),
     ("unit", Some(1), unit::play),
     ("outages", Some(1), outages::play),
-    ("rest", Some(1), rest::play),
-    ("refusals", Some(2), refusals::play),
+    ("idle", Some(1), rest::play),
+    ("startup-errors", Some(2), refusals::play),
     ("registry", Some(2), registry::play),
     ("power", Some(2), power::play),
     ("nimsforest", None, nimsforest::play),
-    ("classic", None, classic::play),
+    ("baseline", None, classic::play),
     ("packages", None, packages::play),
     ("cloud", None, cloud::play),
 ];
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
 }
 
 fn play(args: &[String]) -> anyhow::Result<bool> {
-    let [dir, image, kept, names @ ..] = args else { anyhow::bail!("run it by `make vm`") };
+    let [dir, image, kept, names @ ..] = args else { anyhow::bail!("missing arguments; start this program with `make vm`") };
     let chosen = chosen(names)?;
     let mut stage = Stage::new(Path::new(dir), Path::new(image), Path::new(kept))?;
     let (mut passed, mut failures) = (0, Vec::new());
@@ -73,7 +73,7 @@ fn play(args: &[String]) -> anyhow::Result<bool> {
                 println!("flaky: {}: {first}", scenario.0);
             }
             Err(again) => {
-                failures.push(format!("FAILED twice: {}: {first}\n    and then: {again}", scenario.0));
+                failures.push(format!("FAILED twice: {}: {first}\n    second attempt: {again}", scenario.0));
             }
         }
     }
@@ -95,7 +95,7 @@ fn attempt(stage: &mut Stage, (name, _, scenario): &Scenario) -> anyhow::Result<
     let result = stage.fresh().and_then(|()| scenario(stage, &mut guests));
     let seconds = begun.elapsed().as_secs();
     let Err(err) = result else {
-        println!("==> {name}: as it should be ({seconds} s)");
+        println!("==> {name}: passed ({seconds} s)");
         return Ok(Ok(()));
     };
     println!("==> {name}: FAILED ({seconds} s): {err:#}");
@@ -103,7 +103,7 @@ fn attempt(stage: &mut Stage, (name, _, scenario): &Scenario) -> anyhow::Result<
     println!("    consoles and journals: {}", kept.display());
     // Also print the last lines, because the saved files are not always accessible.
     for guest in &guests {
-        println!("    {} at last: {}", guest.name(), guest.last_words());
+        println!("    last output of {}: {}", guest.name(), guest.last_words());
     }
     // Truncate the error, because it may contain a complete health report.
     Ok(Err(format!("{err:#}").chars().take(700).collect()))
@@ -113,15 +113,15 @@ fn chosen(words: &[String]) -> anyhow::Result<Vec<&'static Scenario>> {
     if let [option, lane] = words
         && option == "--lane"
     {
-        let lane = lane.parse().context("a lane is a number")?;
+        let lane = lane.parse().context("--lane requires a number")?;
         return Ok(SCENARIOS.iter().filter(|(_, unasked, _)| *unasked == Some(lane)).collect());
     }
     let known = || SCENARIOS.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
     let found: Vec<_> = words.iter().map(|name| SCENARIOS.iter().find(|(known, ..)| known == name)).collect();
     ensure!(
         !found.is_empty() && found.iter().all(Option::is_some),
-        "there is no such scenario among {words:?}; there are: {}",
+        "unknown scenario in {words:?}; available scenarios: {}",
         known()
     );
-    found.into_iter().collect::<Option<_>>().context("a scenario")
+    found.into_iter().collect::<Option<_>>().context("unknown scenario")
 }

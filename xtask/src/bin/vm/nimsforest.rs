@@ -18,16 +18,16 @@ use crate::stage::{Stage, number, saw};
 const ROUNDS: u64 = 2;
 /// The number of messages published before each reboot.
 const MESSAGES: u64 = 100;
-const STAND_IN: &str = "stand-in-nimsforest";
-const SERVER: &str = "nats-between";
-const RECORD: &str = "/var/lib/nimsforest/home/record.jsonl";
+const STAND_IN: &str = "fake-nimsforest";
+const SERVER: &str = "nats-oldest";
+const RECORD: &str = "/var/lib/nimsforest/home/events.jsonl";
 /// The wrapper script that the agent downloads as its engine. It waits for its binaries, which are copied in once the
 /// share is mounted.
 const ENGINE: &str = "#!/bin/sh
-until [ -e /opt/stand-in/ready ]; do sleep 0.1; done
-export STAND_IN_NATS_SERVER=/opt/stand-in/nats-between STAND_IN_TIMEOUT=100000
-export STAND_IN_RECORD=/var/lib/nimsforest/home/record.jsonl
-exec /opt/stand-in/stand-in-nimsforest \"$@\"
+until [ -e /opt/fake/ready ]; do sleep 0.1; done
+export FAKE_NIMSFOREST_NATS_SERVER=/opt/fake/nats-oldest FAKE_NIMSFOREST_TIMEOUT=100000
+export FAKE_NIMSFOREST_EVENT_LOG=/var/lib/nimsforest/home/events.jsonl
+exec /opt/fake/fake-nimsforest \"$@\"
 ";
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
@@ -42,10 +42,10 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         let begun = Instant::now();
         guest.reboot()?;
         let health = guest.healthy().with_context(|| format!("after reboot {}", round + 1))?;
-        ensure!(health["role"] == "active", "it is to run here: {health}");
+        ensure!(health["role"] == "active", "NimsForest is not active on this node: {health}");
         times.push(begun.elapsed().as_secs());
     }
-    saw("reboots, and seconds until each was healthy", format!("{rounds}: {times:?}"));
+    saw("reboots, and seconds until healthy after each", format!("{rounds}: {times:?}"));
     nothing_is_lost(stage, guest, &sent)
 }
 
@@ -63,10 +63,10 @@ fn planted(stage: &Stage) -> anyhow::Result<Guest> {
     plan.witness = Some(at(SERVER, &server)?);
     let mut guest = stage.planted(1, &plan)?;
     let copy = format!(
-        "test -s /mnt/forest/bin/forest && install -D -m 755 -t /opt/stand-in \
-         /mnt/forest/bin/{SERVER} /mnt/forest/bin/{STAND_IN} && touch /opt/stand-in/ready"
+        "test -s /mnt/forest/bin/forest && install -D -m 755 -t /opt/fake \
+         /mnt/forest/bin/{SERVER} /mnt/forest/bin/{STAND_IN} && touch /opt/fake/ready"
     );
-    guest.wait("its share is mounted", |guest| Ok(guest.sh(&copy).ok()))?;
+    guest.wait("the share is mounted", |guest| Ok(guest.sh(&copy).ok()))?;
     Ok(guest)
 }
 
@@ -90,7 +90,7 @@ fn publish(guest: &Guest, sent: &mut Vec<u64>) -> anyhow::Result<()> {
 /// Checks that every message has reached the application or is still in the stream.
 fn nothing_is_lost(stage: &Stage, guest: &Guest, sent: &[u64]) -> anyhow::Result<()> {
     let (_tunnel, client) = client(guest)?;
-    let path = stage.dir.join("record.jsonl");
+    let path = stage.dir.join("events.jsonl");
     let record = || -> anyhow::Result<Record> {
         fs::write(&path, guest.sh(&format!("cat {RECORD}"))?)?;
         Ok(Record::read(&path))
@@ -105,8 +105,8 @@ fn nothing_is_lost(stage: &Stage, guest: &Guest, sent: &[u64]) -> anyhow::Result
     );
     let record = record()?;
     let overlaps = record.overlaps();
-    ensure!(overlaps.is_empty(), "two at one time: {overlaps:?}");
+    ensure!(overlaps.is_empty(), "NimsForest runs overlapped: {overlaps:?}");
     saw("messages acknowledged, and none lost", sent.len());
-    saw("lives of NimsForest", record.lives().len());
+    saw("NimsForest runs", record.lives().len());
     Ok(())
 }

@@ -54,7 +54,7 @@ const OUTAGES: &[Outage] = &[
         end: |stage, _| stage.lab.storage.reachable(true),
     },
     Outage {
-        name: "the password changed, and changed back",
+        name: "share password changed, then restored",
         begin: |stage, _| {
             stage.lab.storage.kill_samba();
             stage.lab.storage.samba_password("another")?;
@@ -65,7 +65,7 @@ const OUTAGES: &[Outage] = &[
         end: |stage, _| stage.lab.storage.samba_password(PASSWORD),
     },
     Outage {
-        name: "the password changed, and then the node's",
+        name: "share password changed, then updated on the node",
         begin: |stage, _| {
             stage.lab.storage.kill_samba();
             stage.lab.storage.samba_password("another")?;
@@ -76,7 +76,7 @@ const OUTAGES: &[Outage] = &[
         end: |_, guest| guest.sh_with("cat >/etc/morpheus/storagebox.password", "another\n").map(drop),
     },
     Outage {
-        name: "the share full",
+        name: "share full",
         begin: |stage, _| {
             stage.lab.storage.fill()?;
             stage.lab.storage.room(32 << 10)?;
@@ -88,7 +88,7 @@ const OUTAGES: &[Outage] = &[
         end: |stage, _| stage.lab.storage.free(),
     },
     Outage {
-        name: "the share read-only",
+        name: "share read-only",
         begin: |stage, _| {
             stage.lab.storage.kill_samba();
             forget_entries(stage)?;
@@ -113,7 +113,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         suffer(stage, guest, outage).with_context(|| outage.name.to_owned())?;
         ensure!(
             processes(guest)? == before,
-            "after {}: {} became {}",
+            "processes restarted during `{}`: pids changed from {} to {}",
             outage.name,
             before,
             processes(guest)?
@@ -121,7 +121,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     }
     let restarts = guest.sh("systemctl show forest-agent -p NRestarts --value")?;
     ensure!(restarts == "0", "the agent was restarted {restarts} times");
-    saw("agent, engine and witness", format!("still the same: {before}"));
+    saw("agent, engine and witness", format!("not restarted, pids {before}"));
     Ok(())
 }
 
@@ -143,7 +143,7 @@ fn suffer(stage: &mut Stage, guest: &mut Guest, outage: &Outage) -> anyhow::Resu
     saw(
         outage.name,
         format!(
-            "named after {:.0} s: {}",
+            "reported after {:.0} s: {}",
             begun.elapsed().as_secs_f32(),
             health["checks"][outage.check][0]["output"]
         ),
@@ -153,15 +153,15 @@ fn suffer(stage: &mut Stage, guest: &mut Guest, outage: &Outage) -> anyhow::Resu
     let ended = Instant::now();
     guest.healthy()?;
     let entries = stage.entries()?;
-    ensure!(entries.len() == 1, "entries: {entries:?}");
+    ensure!(entries.len() == 1, "expected one registry entry: {entries:?}");
     let seen = watch.stop()?;
-    saw("    healed", format!("{:.0} s after its end", ended.elapsed().as_secs_f32()));
+    saw("    recovered", format!("{:.0} s after the outage ended", ended.elapsed().as_secs_f32()));
     saw(
         "    /health",
-        format!("{} answers, the slowest after {:.0} ms", seen.answers, seen.slowest.as_secs_f32() * 1000.0),
+        format!("{} responses, the slowest took {:.0} ms", seen.answers, seen.slowest.as_secs_f32() * 1000.0),
     );
     saw("    reasons", format!("{:?}", seen.reasons));
-    ensure!(seen.answers > 0 && seen.slowest < AT_ONCE, "/health did not answer at once");
+    ensure!(seen.answers > 0 && seen.slowest < AT_ONCE, "/health responded too slowly or not at all");
     Ok(())
 }
 
@@ -194,7 +194,7 @@ impl Watch {
             let mut seen = Answers::default();
             while !stopped.load(Ordering::Relaxed) {
                 let asked = Instant::now();
-                let answer = http::get(at, "/health").context("/health did not answer")?;
+                let answer = http::get(at, "/health").context("/health did not respond")?;
                 seen.slowest = seen.slowest.max(asked.elapsed());
                 seen.answers += 1;
                 let health: Value = serde_json::from_str(&answer.body)?;
@@ -212,6 +212,6 @@ impl Watch {
 
     fn stop(self) -> anyhow::Result<Answers> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the watch ends well")
+        self.thread.join().expect("the /health poller panicked")
     }
 }

@@ -29,20 +29,20 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     installed(guest, &newer, &before)?;
 
     guest.sh("dpkg --remove forest-agent")?;
-    guest.sh(&format!("ls -d {KEPT}")).context("what the node stored is kept")?;
+    guest.sh(&format!("ls -d {KEPT}")).context("removing the package deleted the node's data")?;
     gone(guest)?;
-    saw("removed", "agent, engine and share are gone, what the node stored is there");
+    saw("removed", "agent and engine stopped, share unmounted, data preserved");
 
     guest.sh(&format!("dpkg -i {newer} && /usr/bin/forest-agent install"))?;
     guest.healthy()?;
-    saw("installed again", "the same node is healthy");
+    saw("reinstalled", "the same node is healthy");
 
     guest.sh("echo 'forest-agent forest-agent/delete-data boolean true' | debconf-set-selections")?;
     guest.sh("DEBIAN_FRONTEND=noninteractive dpkg --purge forest-agent")?;
     gone(guest)?;
     let left = guest.sh(&format!("ls -d {KEPT} 2>/dev/null || true"))?;
-    ensure!(left.is_empty(), "a purge that may delete it left {left}");
-    saw("purged, with yes to its question", "nothing is left");
+    ensure!(left.is_empty(), "purging with delete-data=true left these paths: {left}");
+    saw("purged with delete-data=true", "nothing is left");
     Ok(())
 }
 
@@ -61,7 +61,7 @@ fn package(stage: &Stage, version: &str, is_newer: bool) -> anyhow::Result<Strin
     let manuals = std::env::current_exe()?.with_file_name("xtask");
     fs::copy(manuals, built.join("xtask"))?;
     let package = made(&built, version)?;
-    let name = package.file_name().context("a name")?.to_string_lossy().into_owned();
+    let name = package.file_name().context("the package path has no file name")?.to_string_lossy().into_owned();
     stage.lab.storage.put(&format!("bin/{name}"), &fs::read(&package)?)?;
     Ok(format!("/root/{name}"))
 }
@@ -78,7 +78,7 @@ fn made(built: &Path, version: &str) -> anyhow::Result<PathBuf> {
 /// Installs `package`, then checks that its agent runs and that the servers were not restarted.
 fn installed(guest: &mut Guest, package: &str, servers_before: &str) -> anyhow::Result<()> {
     guest.sh(&format!("dpkg -i {package}"))?;
-    guest.wait("the agent of the package runs", |guest| {
+    guest.wait("the packaged agent is running", |guest| {
         let pid = property(guest, "MainPID")?;
         // The link of a process whose binary was replaced ends in "(deleted)", so it does not match.
         let runs = guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
@@ -86,17 +86,17 @@ fn installed(guest: &mut Guest, package: &str, servers_before: &str) -> anyhow::
     })?;
     guest.healthy()?;
     let servers = servers(guest)?;
-    ensure!(servers == servers_before, "{package}: {servers_before} became {servers}");
+    ensure!(servers == servers_before, "{package} restarted the servers: {servers_before} -> {servers}");
     let version = guest.sh("dpkg-query -W -f '${Version}' forest-agent")?;
-    saw("installed", format!("{version}; engine and witness went on: {servers}"));
+    saw("installed", format!("{version}; engine and witness kept running: {servers}"));
     Ok(())
 }
 
 fn gone(guest: &Guest) -> anyhow::Result<()> {
     let left =
         guest.sh("pgrep -l 'forest-agent|nats-server' || true; grep /mnt/forest /proc/mounts || true")?;
-    ensure!(left.is_empty(), "still there: {left}");
+    ensure!(left.is_empty(), "processes or mounts remain: {left}");
     let unit = guest.sh("ls /etc/systemd/system/forest-* 2>/dev/null || true")?;
-    ensure!(unit.is_empty(), "still there: {unit}");
+    ensure!(unit.is_empty(), "unit files remain: {unit}");
     Ok(())
 }

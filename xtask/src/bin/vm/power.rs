@@ -22,7 +22,7 @@ const FIRST: Duration = Duration::from_millis(1500);
 const AGAIN: Duration = Duration::from_millis(100);
 /// The number of messages published in each round.
 const MESSAGES: u64 = 50;
-const STREAM: &str = "kept";
+const STREAM: &str = "orders";
 
 pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
     let seed = number("FOREST_VM_SEED").unwrap_or_else(rand::random);
@@ -40,7 +40,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         } else {
             forget(stage)?;
         }
-        let guest = guests.last_mut().context("a guest")?;
+        let guest = guests.last_mut().context("no VM is running")?;
         let after = if first { FIRST } else { AGAIN }.mul_f64(random.random());
         registering(stage, guest)?;
         moment(after);
@@ -49,15 +49,15 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         guest.power_on()?;
         let begun = Instant::now();
         guest.healthy().with_context(|| format!("round {round}: cut after {after:?}; {left}"))?;
-        let kind = if first { "for the first time" } else { "again" };
+        let kind = if first { "the first registration" } else { "a re-registration" };
         saw(
-            &format!("power cut {} ms into registering {kind}", after.as_millis()),
+            &format!("power cut {} ms into {kind}", after.as_millis()),
             format!("{left}; healthy {:.0} s after power came back", begun.elapsed().as_secs_f32()),
         );
         node.is_the_same(stage, guest)?;
         node.works(guest)?;
     }
-    let guest = guests.last_mut().context("a guest")?;
+    let guest = guests.last_mut().context("no VM is running")?;
     reboot(guest)?;
     node.is_the_same(stage, guest)
 }
@@ -78,7 +78,7 @@ fn registering(stage: &Stage, guest: &mut Guest) -> anyhow::Result<()> {
         if names.into_iter().any(|name| name.to_string_lossy().starts_with(".registry.lease")) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < Duration::from_secs(600), "{} never registers", guest.name());
+        ensure!(begun.elapsed() < Duration::from_secs(600), "timed out waiting for {} to register", guest.name());
         moment(Duration::from_millis(1));
     }
 }
@@ -88,8 +88,8 @@ fn left(stage: &Stage) -> String {
     let there = |name: &str| stage.lab.storage.forest().join(name).exists();
     let entries = stage.entries().map_or_else(|err| format!("{err:#}"), |found| found.len().to_string());
     let lease = if there(".registry.lease") { "a lease" } else { "no lease" };
-    let founded = if there("secrets/grove.json") { "founded" } else { "not founded" };
-    format!("left: {entries} entries, {lease}, {founded}")
+    let founded = if there("secrets/grove.json") { "bootstrapped" } else { "not bootstrapped" };
+    format!("share state: {entries} registry entries, {lease}, {founded}")
 }
 
 /// The node state that must survive a power cut.
@@ -106,32 +106,32 @@ impl Node {
         let info: serde_json::Value = serde_json::from_str(&guest.sh("cat /etc/morpheus/node-info.json")?)?;
         ensure!(info["node_id"] == *id, "{info}");
         let entries = stage.entries()?;
-        ensure!(entries.len() == 1 && entries[0]["id"] == *id, "one entry of {id}: {entries:?}");
+        ensure!(entries.len() == 1 && entries[0]["id"] == *id, "expected one entry for {id}: {entries:?}");
         let instance = entries[0]["metadata"]["instance"].as_str().map(str::to_owned);
         let secrets =
             std::fs::read(stage.lab.storage.forest().join("secrets").join(format!("{FOREST}.json")))?;
-        let secrets: serde_json::Value = serde_json::from_slice(&secrets).context("the secrets")?;
-        let founding = secrets["founded_at"].as_str().map(str::to_owned);
+        let secrets: serde_json::Value = serde_json::from_slice(&secrets).context("failed to parse the cluster record")?;
+        let founding = secrets["bootstrapped_at"].as_str().map(str::to_owned);
         ensure!(
             instance.is_some() && founding.is_some() && secrets["founder"] == *id,
-            "{entries:?} {}",
+            "missing instance ID or bootstrap time, or wrong founder: entries {entries:?}, founder {}",
             secrets["founder"]
         );
         ensure!(
             self.instance.is_none() || self.instance == instance,
-            "{:?} became {instance:?}",
+            "the instance ID changed from {:?} to {instance:?}",
             self.instance
         );
-        ensure!(self.founding.is_none() || self.founding == founding, "founded twice");
+        ensure!(self.founding.is_none() || self.founding == founding, "the forest was bootstrapped twice");
         (self.instance, self.founding) = (instance, founding);
         let found = self.messages_there(guest)?;
         ensure!(
             found == self.messages,
-            "{} messages were acknowledged and are on the disk, {found} are there",
+            "{} messages were acknowledged and synced, but the stream has {found}",
             self.messages
         );
         saw(
-            "    the same node",
+            "    node identity preserved",
             format!("{id}, instance {}, {found} messages", self.instance.as_deref().unwrap_or_default()),
         );
         Ok(())
@@ -150,10 +150,10 @@ impl Node {
     fn works(&mut self, guest: &Guest) -> anyhow::Result<()> {
         with_jetstream(guest, |jetstream| async move {
             let config =
-                stream::Config { name: STREAM.into(), subjects: vec!["kept.>".into()], ..Default::default() };
+                stream::Config { name: STREAM.into(), subjects: vec!["orders.>".into()], ..Default::default() };
             jetstream.get_or_create_stream(config).await?;
             for n in 0..MESSAGES {
-                jetstream.publish("kept.n", n.to_string().into()).await?.await?;
+                jetstream.publish("orders.n", n.to_string().into()).await?.await?;
             }
             Ok(())
         })?;
@@ -177,8 +177,8 @@ fn reboot(guest: &mut Guest) -> anyhow::Result<()> {
     let before = boot(guest)?;
     let begun = Instant::now();
     guest.reboot()?;
-    guest.wait("ssh after a reboot", |guest| Ok(boot(guest).ok()))?;
-    ensure!(boot(guest)? != before, "it is the same boot");
+    guest.wait("ssh responds after the reboot", |guest| Ok(boot(guest).ok()))?;
+    ensure!(boot(guest)? != before, "the boot ID did not change after the reboot");
     guest.healthy()?;
     saw("rebooted", format!("healthy after {:.0} s", begun.elapsed().as_secs_f32()));
     Ok(())

@@ -15,7 +15,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     let guest = &mut guests[0];
     let health = guest.healthy()?;
     saw(
-        "/health, from outside",
+        "/health from outside the VM",
         format!("{} after {:.1} s", health["status"], begun.elapsed().as_secs_f32()),
     );
     guest.booted()?;
@@ -33,9 +33,9 @@ fn cloud_init(guest: &Guest) -> anyhow::Result<()> {
     saw("cloud-init", &status);
     ensure!(status == "status: done");
     let result: Value = serde_json::from_str(&guest.sh("cat /run/cloud-init/result.json")?)?;
-    ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init's errors: {result}");
+    ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init reported errors: {result}");
     let complaints = guest.sh("grep -E 'WARNING|ERROR|CRITICAL' /var/log/cloud-init.log || true")?;
-    ensure!(complaints.is_empty(), "cloud-init complains:\n{complaints}");
+    ensure!(complaints.is_empty(), "cloud-init logged warnings or errors:\n{complaints}");
     let schema = guest.sh("cloud-init schema --config-file /var/lib/cloud/instance/user-data.txt 2>&1")?;
     saw("cloud-init schema", &schema);
     ensure!(schema.contains("Valid"), "{schema}");
@@ -55,7 +55,7 @@ fn unit(guest: &Guest) -> anyhow::Result<()> {
     let journal = guest.sh("journalctl -u forest-agent -o json --no-pager | head -n 3")?;
     ensure!(
         journal.contains("\"_TRANSPORT\":\"journal\""),
-        "the agent's lines are not structured: {journal}"
+        "the agent does not use structured journal logging: {journal}"
     );
     let failed = guest.sh("systemctl --failed --plain --no-legend")?;
     ensure!(failed.is_empty(), "failed units: {failed}");
@@ -70,13 +70,13 @@ fn share(guest: &Guest) -> anyhow::Result<()> {
         fields.first() == Some(&"//box.test/backup/morpheus") && fields.get(2) == Some(&"cifs"),
         "{mount}"
     );
-    let options: Vec<_> = fields.get(3).context("options")?.split(',').collect();
+    let options: Vec<_> = fields.get(3).context("the mount entry has no options")?.split(',').collect();
     for option in
         ["vers=3.1.1", "seal", "soft", "echo_interval=5", "closetimeo=0", "file_mode=0600", "dir_mode=0700"]
     {
         ensure!(options.contains(&option), "{option} is missing: {mount}");
     }
-    ensure!(guest.sh("cat /etc/fstab")?.is_empty(), "fstab is not the agent's");
+    ensure!(guest.sh("cat /etc/fstab")?.is_empty(), "/etc/fstab is not empty; the agent must not write to it");
     Ok(())
 }
 
@@ -93,7 +93,7 @@ fn node(stage: &Stage, guest: &Guest) -> anyhow::Result<()> {
     ensure!(!data.is_empty(), "the JetStream directory is empty");
     let processes = guest.sh("ps -eo pid,rss,args | grep '[n]ats-server\\|[f]orest-agent'")?;
     saw("processes", format!("\n{processes}"));
-    ensure!(processes.matches("nats-server -c").count() == 2, "engine and witness: {processes}");
+    ensure!(processes.matches("nats-server -c").count() == 2, "expected an engine and a witness: {processes}");
     Ok(())
 }
 
@@ -103,7 +103,7 @@ fn nothing_installed(guest: &Guest) -> anyhow::Result<()> {
         "find /var/log/apt /var/log/dpkg.log /var/cache/apt /var/lib/dpkg -newer /etc/machine-id -type f \
          2>&1 | grep -v 'No such file' || true",
     )?;
-    ensure!(traces.is_empty(), "apt was at work: {traces}");
+    ensure!(traces.is_empty(), "apt or dpkg changed files during boot: {traces}");
     saw("installed by apt", "nothing");
     Ok(())
 }
@@ -118,17 +118,17 @@ fn no_password(guest: &Guest) -> anyhow::Result<()> {
         &format!("{NEEDLE}\n"),
     )?;
     saw("files with the password", format!("\n{files}"));
-    ensure!(files.contains("/etc/morpheus/storagebox.password"), "the search finds nothing: {files}");
+    ensure!(files.contains("/etc/morpheus/storagebox.password"), "the scan missed the password file: {files}");
     for line in files.lines() {
         let mode = line.split(' ').next().unwrap_or_default();
-        ensure!(mode.ends_with("00") && line.contains(" root "), "others can read it: {line}");
-        ensure!(!line.contains("/var/log/"), "a log holds it: {line}");
+        ensure!(mode.ends_with("00") && line.contains(" root "), "non-root users can read the password: {line}");
+        ensure!(!line.contains("/var/log/"), "a log file contains the password: {line}");
     }
     let shown = guest.sh(
         "cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ 2>/dev/null | tr '\\0' '\\n' | grep -cFf /run/needle; \
          journalctl --no-pager -a | grep -cFf /run/needle; dmesg | grep -cFf /run/needle; rm /run/needle",
     )?;
-    saw("in argument lists and environments, the journal, the kernel's log", shown.replace('\n', " "));
-    ensure!(shown == "0\n0\n0", "the password is shown: {shown}");
+    saw("password matches in command lines and environments, journal, kernel log", shown.replace('\n', " "));
+    ensure!(shown == "0\n0\n0", "the password leaked: {shown}");
     Ok(())
 }

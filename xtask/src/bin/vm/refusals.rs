@@ -46,7 +46,7 @@ const ROUNDS: &[&[Refusal]] = &[
             firewall: false,
             image: "",
             fault: nothing,
-            said: &["share_not_found", "//box.test/nothing/morpheus", "no such share"],
+            said: &["share_not_found", "//box.test/nothing/morpheus", "share or directory does not exist"],
             agent: Some(Agent {
                 check: "share:mounted",
                 reason: "share_not_found",
@@ -57,7 +57,7 @@ const ROUNDS: &[&[Refusal]] = &[
             }),
         },
         Refusal {
-            name: "the share's name is not resolved",
+            name: "the share's host name does not resolve",
             plan: |plan| plan.share.source = "//nowhere.test/backup/morpheus".into(),
             firewall: false,
             image: "",
@@ -75,7 +75,7 @@ const ROUNDS: &[&[Refusal]] = &[
             firewall: false,
             image: "#cloud-config\nbootcmd:\n- [sh, -c, 'mv $(find /lib/modules -name \"cifs.ko*\") /root/; depmod -a']\n",
             fault: nothing,
-            said: &["share_no_cifs", "no cifs file system"],
+            said: &["share_no_cifs", "the kernel does not support CIFS"],
             agent: Some(Agent {
                 check: "share:mounted",
                 reason: "share_no_cifs",
@@ -98,8 +98,8 @@ const ROUNDS: &[&[Refusal]] = &[
             }),
         },
         Refusal {
-            name: "the agent has another sha256",
-            plan: |plan| plan.agent.download.sha256 = "0".repeat(64).parse().expect("a digest"),
+            name: "the agent download has the wrong checksum",
+            plan: |plan| plan.agent.download.sha256 = "0".repeat(64).parse().expect("invalid SHA-256 digest"),
             firewall: false,
             image: "",
             fault: nothing,
@@ -107,10 +107,10 @@ const ROUNDS: &[&[Refusal]] = &[
             agent: None,
         },
         Refusal {
-            name: "the engine has another sha256",
+            name: "the engine download has the wrong checksum",
             plan: |plan| {
-                let download = plan.engine.download.as_mut().expect("a download");
-                download.sha256 = "0".repeat(64).parse().expect("a digest");
+                let download = plan.engine.download.as_mut().expect("the user data has no engine download");
+                download.sha256 = "0".repeat(64).parse().expect("invalid SHA-256 digest");
             },
             firewall: false,
             image: "",
@@ -127,25 +127,25 @@ const ROUNDS: &[&[Refusal]] = &[
             }),
         },
         Refusal {
-            name: "the agent's URL answers 404",
+            name: "the agent's URL returns 404",
             plan: |plan| {
-                plan.agent.download.url = "https://box.test/morpheus/bin/nothing".parse().expect("a URL");
+                plan.agent.download.url = "https://box.test/morpheus/bin/nothing".parse().expect("invalid URL");
             },
             firewall: false,
             image: "",
             fault: nothing,
-            said: &["forest-agent was not fetched from https://box.test/morpheus/bin/nothing", "404"],
+            said: &["failed to download forest-agent from https://box.test/morpheus/bin/nothing", "404"],
             agent: None,
         },
     ],
     &[
         Refusal {
-            name: "Samba refuses the password",
+            name: "Samba rejects the password",
             plan: |_| {},
             firewall: false,
             image: "",
             fault: |stage, _| stage.lab.storage.samba_password("another"),
-            said: &["share_wrong_password", "refuses this user or this password"],
+            said: &["share_wrong_password", "rejected the user name or password"],
             agent: Some(Agent {
                 check: "share:mounted",
                 reason: "share_wrong_password",
@@ -153,16 +153,16 @@ const ROUNDS: &[&[Refusal]] = &[
             }),
         },
         Refusal {
-            name: "both doors refuse the password",
+            name: "SMB and WebDAV reject the password",
             plan: |plan| plan.share.password = Secret::from("another"),
             firewall: false,
             image: "",
             fault: nothing,
-            said: &["forest-agent was not fetched from https://box.test/morpheus/bin/forest-agent", "401"],
+            said: &["failed to download forest-agent from https://box.test/morpheus/bin/forest-agent", "401"],
             agent: None,
         },
         Refusal {
-            name: "the kernel has no nftables of family inet",
+            name: "the kernel lacks the nftables inet family",
             plan: |_| {},
             firewall: true,
             image: "",
@@ -209,7 +209,7 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
         }
         for (refusal, n) in all().filter(|(refusal, _)| refusal.agent.is_some()) {
             goes_on(&mut guests[n]).with_context(|| refusal.name.to_owned())?;
-            saw(refusal.name, "put right: healthy, and the agent was never restarted");
+            saw(refusal.name, "healthy after the fix, without an agent restart");
         }
     }
     Ok(())
@@ -232,10 +232,10 @@ fn shows(refusal: &Refusal, guest: &mut Guest) -> anyhow::Result<()> {
 /// Checks that cloud-init failed and that neither the agent's binary nor its unit was installed.
 fn never_began(guest: &Guest) -> anyhow::Result<()> {
     let status = String::from_utf8_lossy(&guest.ssh("cloud-init status", "")?.stdout).trim().to_owned();
-    ensure!(status.contains("error"), "cloud-init says {status}");
+    ensure!(status.contains("error"), "expected cloud-init to fail, but it reports {status}");
     let left = guest
         .sh("ls -d /usr/local/bin/forest-agent /etc/systemd/system/forest-agent.service 2>&1 || true")?;
-    ensure!(left.matches("No such file").count() == 2, "something is left: {left}");
+    ensure!(left.matches("No such file").count() == 2, "the agent's binary or unit was installed: {left}");
     Ok(())
 }
 
@@ -244,10 +244,10 @@ fn names_it(agent: &Agent, guest: &mut Guest) -> anyhow::Result<()> {
     let health = guest.until_health(agent.reason, reason)?;
     saw("    /health", &health["checks"][agent.check][0]["output"]);
     let checked = guest.ssh("forest-agent check --json", "")?;
-    let checked: Value = serde_json::from_slice(&checked.stdout).context("the answer of `check`")?;
-    let steps = checked["steps"].as_array().context("steps")?;
+    let checked: Value = serde_json::from_slice(&checked.stdout).context("`forest-agent check` printed invalid JSON")?;
+    let steps = checked["steps"].as_array().context("`forest-agent check` lists no steps")?;
     let named = steps.iter().find(|step| step["status"] == "would_fail" && step["reason"] == agent.reason);
-    let named = named.with_context(|| format!("`check` does not name {}: {checked:#}", agent.reason))?;
+    let named = named.with_context(|| format!("`check` does not report {}: {checked:#}", agent.reason))?;
     saw("    check", format!("{}: {}", named["name"], named["detail"]));
     Ok(())
 }

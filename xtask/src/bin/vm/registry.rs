@@ -51,14 +51,14 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     let readers = Readers::start(stage, guests)?;
     let acknowledged = plain_and_samba_killed(stage, guests)?;
     kept(stage, &acknowledged)?;
-    readers.stop("while three wrote, Samba killed in between")?;
+    readers.stop("with three writers and a Samba outage")?;
     crowd(stage, guests)?;
 
     let readers = Readers::start(stage, &guests[..1])?;
     let acknowledged = holder_killed(stage, guests)?;
     kept(stage, &acknowledged)?;
-    readers.stop("while the holder's machine died")?;
-    guests[0].until_health("the node that is left says so", |health| {
+    readers.stop("while the lease holder lost power")?;
+    guests[0].until_health("the surviving node's registry check passes", |health| {
         health["checks"]["registry:entry"][0]["status"] == "pass"
     })?;
     Ok(())
@@ -69,7 +69,7 @@ fn crowd(stage: &Stage, guests: &[Guest]) -> anyhow::Result<()> {
     for way in ["alone", "together"] {
         let begun = Instant::now();
         let enter = |guest: &Guest, half| {
-            guest.start(&format!("share-client enter /etc/morpheus/agent.yaml {way}-{half} {CROWDED} {way}"))
+            guest.start(&format!("share-client register /etc/morpheus/agent.yaml {way}-{half} {CROWDED} {way}"))
         };
         for machine in [enter(&guests[0], "a")?, enter(&guests[1], "b")?] {
             let output = machine.wait_with_output()?;
@@ -79,10 +79,10 @@ fn crowd(stage: &Stage, guests: &[Guest]) -> anyhow::Result<()> {
         let entries = Registry::parse(&text)?.entries(&CROWD.parse()?);
         let entered = entries.iter().filter(|entry| entry.id.starts_with(way)).count();
         saw(
-            &format!("nodes that enter themselves at one moment, {way}"),
+            &format!("concurrent registrations ({way})"),
             format!("{entered} in {:.1} s", begun.elapsed().as_secs_f32()),
         );
-        ensure!(entered == 2 * CROWDED, "{entered} of {}", 2 * CROWDED);
+        ensure!(entered == 2 * CROWDED, "only {entered} of {} nodes registered", 2 * CROWDED);
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ fn crowd(stage: &Stage, guests: &[Guest]) -> anyhow::Result<()> {
 fn plain_and_samba_killed(stage: &mut Stage, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
     let begun = Instant::now();
     let writers =
-        [Writer::machine(&guests[0], "a")?, Writer::machine(&guests[1], "b")?, Writer::laptop("laptop")?];
+        [Writer::machine(&guests[0], "a")?, Writer::machine(&guests[1], "b")?, Writer::laptop("cli")?];
     let done = |writers: &[Writer]| writers.iter().map(Writer::count).sum::<usize>();
     wait_for("a third of the updates", || done(&writers) > UPDATES)?;
     stage.lab.storage.kill_samba();
@@ -104,16 +104,16 @@ fn plain_and_samba_killed(stage: &mut Stage, guests: &[Guest]) -> anyhow::Result
         }
         ensure!(
             written.names.len() == UPDATES,
-            "{name} came to {} updates: {}",
+            "{name} completed only {} updates: {}",
             written.names.len(),
             written.complaints
         );
         let failed = written.complaints.lines().count();
-        saw(&name, format!("{} updates acknowledged, {failed} tries failed", written.names.len()));
+        saw(&name, format!("{} updates acknowledged, {failed} attempts failed", written.names.len()));
         all.extend(written.names);
     }
     saw(
-        "two machines and the laptop",
+        "two VMs and the CLI",
         format!(
             "{} updates in {:.0} s, Samba killed for {} s",
             all.len(),
@@ -139,7 +139,7 @@ fn holder_killed(stage: &mut Stage, guests: &mut [Guest]) -> anyhow::Result<Vec<
         // Reinstall the client, because the power cut lost any data that was not synced.
         guest.sh("install -m 755 /mnt/forest/bin/share-client /usr/local/bin/")?;
     }
-    bail!("of {CUTS} cuts of the holder's power none left its lease behind")
+    bail!("the VM did not hold the registry lease at any of {CUTS} power cuts")
 }
 
 /// Makes one attempt. Returns `false` if the VM did not hold the lease when it died.
@@ -153,29 +153,29 @@ fn holder_killed_once(
     let writers = [
         Writer::machine(&guests[0], &format!("c{round}"))?,
         Writer::machine(&guests[1], &dying)?,
-        Writer::laptop(&format!("laptop{}", round + 1))?,
+        Writer::laptop(&format!("cli{}", round + 1))?,
     ];
-    wait_for("some updates of the one that is to die", || writers[1].count() > 5)?;
+    wait_for("the first updates from vm2", || writers[1].count() > 5)?;
     let lease = stage.lab.storage.forest().join(".registry.lease");
-    wait_for("its lease", || holder(&lease).as_deref() == Some(&dying))?;
+    wait_for("vm2 to acquire the registry lease", || holder(&lease).as_deref() == Some(&dying))?;
     guests[1].power_cut();
     let cut = Instant::now();
     // Wait a second for requests in flight, which may include the lease's release. A dead holder's lease lasts a
     // minute.
     moment(Duration::from_secs(1));
     let holds = holder(&lease);
-    saw("the power of vm2 is cut", format!("the lease is then held by {holds:?}"));
+    saw("power cut on vm2", format!("the lease is then held by {holds:?}"));
     let held = holds.as_deref() == Some(&dying);
     if held {
         let before = writers[0].count() + writers[2].count();
-        wait_for("the others go on", || writers[0].count() + writers[2].count() > before + 1)?;
-        saw("    the others went on after", format!("{:.0} s", cut.elapsed().as_secs_f32()));
+        wait_for("the other writers to resume", || writers[0].count() + writers[2].count() > before + 1)?;
+        saw("    the other writers resumed after", format!("{:.0} s", cut.elapsed().as_secs_f32()));
     }
     for (writer, dies) in writers.into_iter().zip([false, true, false]) {
         let (name, written) = (writer.name.clone(), writer.end()?);
         let count = written.names.len();
-        ensure!(dies || count == UPDATES, "{name} came to {count} updates: {}", written.complaints);
-        saw(&name, format!("{count} updates acknowledged{}", if dies { " before it died" } else { "" }));
+        ensure!(dies || count == UPDATES, "{name} completed only {count} updates: {}", written.complaints);
+        saw(&name, format!("{count} updates acknowledged{}", if dies { " before the power cut" } else { "" }));
         all.extend(written.names);
     }
     Ok(held)
@@ -184,7 +184,7 @@ fn holder_killed_once(
 fn wait_for(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     while !condition() {
-        ensure!(begun.elapsed() < Duration::from_secs(300), "waited in vain for {what}");
+        ensure!(begun.elapsed() < Duration::from_secs(300), "timed out waiting for {what}");
         moment(Duration::from_millis(1));
     }
     Ok(())
@@ -211,9 +211,9 @@ fn kept(stage: &Stage, names: &[String]) -> anyhow::Result<()> {
             lost.push(name);
         }
     }
-    ensure!(lost.is_empty(), "lost {} of {}: {lost:?}", lost.len(), names.len());
-    ensure!(registry.entries(&forest).len() == 2, "the nodes' own entries: {:?}", registry.entries(&forest));
-    saw("lost", format!("0 of {}", names.len()));
+    ensure!(lost.is_empty(), "lost {} of {} acknowledged updates: {lost:?}", lost.len(), names.len());
+    ensure!(registry.entries(&forest).len() == 2, "expected two node entries: {:?}", registry.entries(&forest));
+    saw("updates lost", format!("0 of {}", names.len()));
     Ok(())
 }
 
@@ -234,8 +234,8 @@ impl Writer {
     fn machine(guest: &Guest, name: &str) -> anyhow::Result<Self> {
         let mut child =
             guest.start(&format!("share-client update /etc/morpheus/agent.yaml {name} {UPDATES}"))?;
-        let output = BufReader::new(child.stdout.take().context("a pipe")?);
-        let mut complaints = child.stderr.take().context("a pipe")?;
+        let output = BufReader::new(child.stdout.take().context("ssh has no output pipe")?);
+        let mut complaints = child.stderr.take().context("ssh has no output pipe")?;
         let count = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&count);
         let complaining = std::thread::spawn(move || {
@@ -251,7 +251,7 @@ impl Writer {
             }
             // If the VM died, this returns when ssh times out.
             child.wait()?;
-            written.complaints = complaining.join().expect("it ends")?;
+            written.complaints = complaining.join().expect("the stderr reader panicked")?;
             Ok(written)
         });
         Ok(Self { name: name.to_owned(), count, thread })
@@ -287,7 +287,7 @@ impl Writer {
                 counted.store(written.names.len(), Ordering::Relaxed);
                 ensure!(
                     written.complaints.len() < 10_000,
-                    "the laptop fails again and again: {}",
+                    "too many WebDAV updates failed: {}",
                     written.complaints
                 );
             }
@@ -301,7 +301,7 @@ impl Writer {
     }
 
     fn end(self) -> anyhow::Result<Written> {
-        self.thread.join().expect("the writer ends")
+        self.thread.join().expect("a writer thread panicked")
     }
 }
 
@@ -329,8 +329,8 @@ impl Readers {
         let stop = Arc::new(AtomicBool::new(false));
         let dir: PathBuf = stage.lab.storage.forest();
         let here = vec![
-            ("the StorageBox's own directory", reader(&stop, move || FsDoor::open(&dir, None))),
-            ("the laptop, by WebDAV", reader(&stop, laptop_door)),
+            ("the Storage Box host", reader(&stop, move || FsDoor::open(&dir, None))),
+            ("the CLI over WebDAV", reader(&stop, laptop_door)),
         ];
         Ok(Self { machines, stop, here })
     }
@@ -343,18 +343,18 @@ impl Readers {
             drop(child.stdin.take());
             let output = child.wait_with_output()?;
             let readings: Readings = serde_json::from_slice(&output.stdout).with_context(|| {
-                format!("the reader in {name}: {}", String::from_utf8_lossy(&output.stderr))
+                format!("the reader on {name} printed invalid JSON: {}", String::from_utf8_lossy(&output.stderr))
             })?;
             seen.push((name, readings));
         }
         for (name, thread) in self.here {
-            seen.push((name.to_owned(), thread.join().expect("a reader ends")));
+            seen.push((name.to_owned(), thread.join().expect("a reader thread panicked")));
         }
         for (name, readings) in seen {
             saw(&format!("read by {name}, {when}"), serde_json::to_string(&readings)?);
             ensure!(
                 readings.whole > 0 && readings.torn == 0 && readings.missing == 0,
-                "{name} saw {readings:?}"
+                "{name} read a corrupt or missing registry: {readings:?}"
             );
         }
         Ok(())

@@ -28,30 +28,30 @@ pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result
     moment(Duration::from_mins(MINUTES));
     let after = counts(guest)?;
     let [commands, trips] = [0, 1].map(|at| (after[at] - before[at]) / MINUTES);
-    saw("asked of the share in a minute", format!("{trips} round trips with {commands} commands"));
+    saw("SMB traffic per minute", format!("{trips} round trips with {commands} commands"));
 
     let mut registry = stage.registry()?;
     registry["nodes"][FOREST] = json!([]);
     stage.lab.storage.replace("registry.json", registry.to_string().as_bytes())?;
     let begun = Instant::now();
-    guest.wait("its entry is back", |_| Ok(stage.entries().is_ok_and(|all| all.len() == 1).then_some(())))?;
-    saw("an entry that another has dropped is back after", format!("{:.1?}", begun.elapsed()));
+    guest.wait("the node has re-registered", |_| Ok(stage.entries().is_ok_and(|all| all.len() == 1).then_some(())))?;
+    saw("deleted registry entry restored after", format!("{:.1?}", begun.elapsed()));
 
     moment(SETTLES);
     stage.lab.storage.reachable(false)?;
     let begun = Instant::now();
-    guest.until_health("it misses the share", |health| {
+    guest.until_health("the share check warns", |health| {
         health["checks"]["share:mounted"][0]["status"] == "warn"
     })?;
-    saw("a share that fell silent is missed after", format!("{:.1?}", begun.elapsed()));
+    saw("share outage detected after", format!("{:.1?}", begun.elapsed()));
     stage.lab.storage.reachable(true)?;
     guest.healthy()?;
-    ensure!(trips <= 60, "more than a round trip a second");
+    ensure!(trips <= 60, "the idle agent makes more than one SMB round trip per second");
     Ok(())
 }
 
 fn counts(guest: &Guest) -> anyhow::Result<[u64; 2]> {
     let said = guest.sh(COUNTS)?;
     let counts: Vec<u64> = said.lines().map(str::parse).collect::<Result<_, _>>()?;
-    counts.try_into().map_err(|_| anyhow::anyhow!("not the counts of one connection: {said}"))
+    counts.try_into().map_err(|_| anyhow::anyhow!("expected the counters of exactly one SMB connection: {said}"))
 }

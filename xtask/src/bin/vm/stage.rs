@@ -71,8 +71,8 @@ impl Stage {
     /// Returns the user data for node `n`.
     pub(super) fn plan(&self, n: u8) -> UserData {
         UserData {
-            forest: FOREST.parse().expect("an id"),
-            node: format!("{FOREST}-node-{n}").parse().expect("an id"),
+            forest: FOREST.parse().expect("invalid ID"),
+            node: format!("{FOREST}-node-{n}").parse().expect("invalid ID"),
             share: Share {
                 source: "//box.test/backup/morpheus".into(),
                 username: USER.into(),
@@ -92,24 +92,24 @@ impl Stage {
         }
     }
 
-    /// Creates VM `n` with the user data `plan`, without powering it on.
+    /// Creates VM `n` with `user_data`, without powering it on.
     ///
     /// It also disables firewall management. The VM kernel does not support the nftables inet family, so the agent
-    /// would never become healthy otherwise. The `refusals` scenario tests that error.
+    /// would never become healthy otherwise. The `startup-errors` scenario tests that error.
     pub(super) fn off(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         let text = plan.render()?;
         let text = text.expose();
         let (engine, managed) = ("\n    engine:\n", "\n    firewall: { manage: false }\n    engine:\n");
-        ensure!(text.matches(engine).count() == 1, "agent.yaml has another shape than it had");
+        ensure!(text.matches(engine).count() == 1, "expected exactly one `engine:` key in the user data");
         self.lab.guest(n, &text.replace(engine, managed))
     }
 
-    /// Creates VM `n` with the unmodified user data `plan`, without powering it on.
+    /// Creates VM `n` with the unmodified `user_data`, without powering it on.
     pub(super) fn off_as_it_is(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         self.lab.guest(n, plan.render()?.expose())
     }
 
-    /// Creates VM `n` with the user data `plan` and powers it on.
+    /// Creates VM `n` with `user_data` and powers it on.
     pub(super) fn planted(&self, n: u8, plan: &UserData) -> anyhow::Result<Guest> {
         let mut guest = self.off(n, plan)?;
         guest.power_on()?;
@@ -120,7 +120,7 @@ impl Stage {
     pub(super) fn registry(&self) -> anyhow::Result<Value> {
         let path: PathBuf = self.lab.storage.forest().join("registry.json");
         let text = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-        serde_json::from_slice(&text).with_context(|| format!("{} is no JSON", path.display()))
+        serde_json::from_slice(&text).with_context(|| format!("{} is not valid JSON", path.display()))
     }
 
     /// Returns the registry entries of the forest's nodes.
@@ -136,7 +136,7 @@ impl Program {
     }
 
     fn at(&self, url: &str) -> Download {
-        Download { url: url.parse().expect("a URL"), sha256: self.sha256 }
+        Download { url: url.parse().expect("invalid URL"), sha256: self.sha256 }
     }
 }
 

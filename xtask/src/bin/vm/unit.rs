@@ -37,15 +37,15 @@ fn analyzed(guest: &Guest) -> anyhow::Result<()> {
         "systemd-analyze verify --man=no {UNITS}/forest-agent.service {UNITS}/forest-share.* 2>&1"
     ))?;
     ensure!(verified.is_empty(), "systemd-analyze verify: {verified}");
-    saw("systemd-analyze verify", "nothing to say");
+    saw("systemd-analyze verify", "no warnings");
     let unit = format!("{UNITS}/forest-agent.service");
     let security = guest.sh(&format!("systemd-analyze security --offline=true --no-pager {unit} 2>&1"))?;
     let verdict =
-        security.lines().find(|line| line.contains("Overall exposure level")).context("no verdict")?;
+        security.lines().find(|line| line.contains("Overall exposure level")).context("systemd-analyze reported no exposure level")?;
     saw("systemd-analyze security", verdict.trim());
     let level = verdict.split(':').nth(1).and_then(|rest| rest.split_whitespace().next());
-    let level: f32 = level.context("no level")?.parse()?;
-    ensure!(level <= EXPOSURE, "exposed more than {EXPOSURE}:\n{security}");
+    let level: f32 = level.context("failed to parse the exposure level")?.parse()?;
+    ensure!(level <= EXPOSURE, "the unit's exposure level exceeds {EXPOSURE}:\n{security}");
     Ok(())
 }
 
@@ -55,24 +55,24 @@ fn confined(guest: &Guest) -> anyhow::Result<()> {
         "for pid in $(pgrep -x nats-server); do \
          echo $(awk '/^(Uid|CapEff|CapPrm|NoNewPrivs):/ { print $2 }' /proc/$pid/status) $(stat -c %U /proc/$pid); done",
     )?;
-    saw("servers: user, permitted and effective capabilities, no new ones", servers.replace('\n', "; "));
+    saw("servers (uid, CapPrm, CapEff, NoNewPrivs, user)", servers.replace('\n', "; "));
     let none = |line: &&str| {
         !line.starts_with("0 ") && line.ends_with(" 0000000000000000 0000000000000000 1 nimsforest")
     };
     ensure!(servers.lines().count() == 2 && servers.lines().filter(none).count() == 2, "{servers}");
     let pid = property(guest, "MainPID")?;
     let agent = guest.sh(&format!("awk '/^CapBnd:/ {{ print $2 }}' /proc/{pid}/status"))?;
-    ensure!(u64::from_str_radix(&agent, 16)? & SYS_ADMIN == 0, "the agent may mount: {agent}");
+    ensure!(u64::from_str_radix(&agent, 16)? & SYS_ADMIN == 0, "the agent's bounding set includes CAP_SYS_ADMIN: {agent}");
     guest
         .sh(&format!("nsenter -t {pid} -m sh -c 'test -w /mnt/forest/registry.json && ! test -w /usr'"))
-        .context("the agent writes to the share, and not to the system")
+        .context("the agent must be able to write to the share but not to /usr")
         .map(drop)
 }
 
 /// Checks that the share is mounted in the host's namespace, with options that forbid executing files from it.
 fn shared(guest: &Guest) -> anyhow::Result<()> {
     let mount = guest.sh("grep ' /mnt/forest cifs ' /proc/1/mounts")?;
-    saw("the share as the host sees it", &mount);
+    saw("share mount in the host namespace", &mount);
     for option in ["nosuid", "nodev", "noexec", "nosymfollow"] {
         ensure!(mount.contains(option), "{option} is missing: {mount}");
     }
@@ -85,7 +85,7 @@ pub(super) fn servers(guest: &Guest) -> anyhow::Result<String> {
         "for pid in $(pgrep -x nats-server | sort -n); do echo $pid@$(cut -d' ' -f22 /proc/$pid/stat); done",
     )?;
     let servers = servers.replace('\n', " ");
-    ensure!(servers.matches('@').count() == 2, "engine and witness: {servers}");
+    ensure!(servers.matches('@').count() == 2, "expected an engine and a witness: {servers}");
     Ok(servers)
 }
 
@@ -108,10 +108,10 @@ fn taken_over(
     })?;
     guest.healthy()?;
     let more = self::restarts(guest)? - restarts;
-    ensure!(more <= 2, "restarted {more} times");
-    ensure!(servers(guest)? == servers_before, "{servers_before} became {}", servers(guest)?);
+    ensure!(more <= 2, "the agent was restarted {more} times");
+    ensure!(servers(guest)? == servers_before, "the servers restarted: {servers_before} -> {}", servers(guest)?);
     let pid = property(guest, "MainPID")?;
-    saw(what, format!("agent {before} became {pid}; engine and witness: {servers_before}"));
+    saw(what, format!("agent pid {before} -> {pid}; engine and witness: {servers_before}"));
     Ok(())
 }
 
@@ -126,7 +126,7 @@ fn frozen(guest: &mut Guest) -> anyhow::Result<()> {
     taken_over(guest, "frozen (SIGSTOP), and restarted by the watchdog", restarts, &pid, &servers)?;
     let journal = guest.sh("journalctl -u forest-agent --no-pager -o cat | grep -i watchdog || true")?;
     saw("    the journal", journal.replace('\n', "; "));
-    ensure!(journal.contains("Watchdog timeout"), "it was not the watchdog: {journal}");
+    ensure!(journal.contains("Watchdog timeout"), "the journal shows no watchdog timeout: {journal}");
     Ok(())
 }
 
@@ -174,9 +174,9 @@ fn replaced(guest: &mut Guest) -> anyhow::Result<()> {
     let (state, restarts) = (property(guest, "ActiveState")?, restarts(guest)?);
     ensure!(
         state == "active" && restarts == restarts_before && property(guest, "MainPID")? == pid,
-        "{state}, {restarts} restarts"
+        "the agent was not upgraded in place: unit {state}, {restarts} restarts"
     );
-    ensure!(servers(guest)? == servers_before, "{servers_before} became {}", servers(guest)?);
+    ensure!(servers(guest)? == servers_before, "the servers restarted: {servers_before} -> {}", servers(guest)?);
     saw(
         "upgraded by `systemctl reload`",
         format!("agent {pid} executes inode {newer}; engine and witness: {servers_before}"),
@@ -190,7 +190,7 @@ fn stopped(guest: &mut Guest, servers_before: &str) -> anyhow::Result<()> {
     let left = guest.sh("pgrep -x nats-server || true")?;
     ensure!(left.is_empty(), "still running after a stop: {left}");
     let result = property(guest, "Result")?;
-    ensure!(result == "success", "the stop ended as {result}");
+    ensure!(result == "success", "the unit stopped with result {result}");
     guest.sh("systemctl start forest-agent")?;
     guest.healthy()?;
     let servers = servers(guest)?;

@@ -52,7 +52,7 @@ fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
     let away = ask("n1", 3, &none, None, Some(false));
     assert!(matches!(away, Next::Refuse(Refusal::Quorum { alive: 0, .. })), "{away:?}");
     let five = [("n1", true), ("n2", true), ("n3", true), ("n4", true), ("n5", false)];
-    assert_eq!(ask("n1", 5, &none, Some(&group("n1", &five)), Some(false)), Next::Begin, "enough are left");
+    assert_eq!(ask("n1", 5, &none, Some(&group("n1", &five)), Some(false)), Next::Begin, "a quorum remains");
 }
 
 #[test]
@@ -100,7 +100,7 @@ struct Forest {
 }
 
 impl Forest {
-    /// Creates the model. `late` means that the forest has just grown and still has its witness.
+    /// Creates the model. `just_grew` means that the forest has just grown and still has its witness.
     fn new(count: usize, leaver: usize, keeper: usize, late: bool) -> Self {
         let nodes = names(count);
         let mut secrets = founded().discharge_witness("w-n1-1").unwrap();
@@ -156,11 +156,11 @@ impl Forest {
 
     /// Peer-removes a voter and asserts that the remaining voters still have a quorum.
     fn remove(&mut self, name: &str) {
-        assert_ne!(self.leader.as_deref(), Some(name), "never the leader");
+        assert_ne!(self.leader.as_deref(), Some(name), "the meta leader was peer-removed");
         self.voters.remove(name);
         let alive = self.voters.iter().filter(|name| self.up.contains(*name)).count();
-        assert!(alive * 2 > self.voters.len(), "{name} was needed: {self:?}");
-        assert!(self.voters.len() > 1, "nobody is left alone: {self:?}");
+        assert!(alive * 2 > self.voters.len(), "removing {name} lost the quorum: {self:?}");
+        assert!(self.voters.len() > 1, "only one voter remains: {self:?}");
     }
 
     fn pass(&mut self, me: &str) {
@@ -209,12 +209,12 @@ impl Forest {
                 let mine: Vec<_> =
                     self.up.iter().filter(|name| name.starts_with(&format!("w-{me}-"))).cloned().collect();
                 for name in mine {
-                    assert!(!self.voters.contains(&name), "{name} goes uncounted: {self:?}");
+                    assert!(!self.voters.contains(&name), "{name} was stopped while still a voter: {self:?}");
                     self.up.remove(&name);
                 }
             }
             WitnessPlan::Run(duty) => self.start(&duty.name),
-            WitnessPlan::FallBack(_) => unreachable!("the group is founded"),
+            WitnessPlan::FallBack(_) => unreachable!("the meta group is already bootstrapped"),
             WitnessPlan::Take => self.change(self.secrets.take_witness(&id)),
             WitnessPlan::RemoveGhost(name) => self.remove(&name),
             WitnessPlan::Retire(duty) => self.change(self.secrets.retire_witness(&duty.name)),
@@ -258,8 +258,8 @@ impl Forest {
             Next::Move => self.change(self.secrets.advance_leaving(&id, Stage::Stopping)),
             Next::NoteStopped => self.change(self.secrets.advance_leaving(&id, Stage::Stopped)),
             Next::RemovePeer(name) => {
-                assert!(name != self.leaver || !self.alone, "its data is elsewhere: {self:?}");
-                assert!(!self.up.contains(&name), "it has ended: {self:?}");
+                assert!(name != self.leaver || !self.alone, "peer-removed before evacuation: {self:?}");
+                assert!(!self.up.contains(&name), "peer-removed while running: {self:?}");
                 self.remove(&name);
             }
             Next::Bury(name) => {

@@ -9,7 +9,7 @@ use crate::cluster::take_over::journal::Position;
 
 const NAMES: [&str; 3] = ["a", "b", "empty"];
 
-/// A stream in the modelled forest. `ours` means that it was restored from a snapshot.
+/// A stream in the modelled forest. `from_snapshot` means that it was restored from a snapshot.
 #[derive(Debug, Clone, PartialEq)]
 enum Stream {
     Half,
@@ -283,7 +283,7 @@ proptest! {
         let mut node = Node::new();
         let mut events = events.into_iter();
         while !node.run(&mut events) {}
-        prop_assert_eq!(node.destroyed, 0, "somebody else's messages");
+        prop_assert_eq!(node.destroyed, 0, "another client's messages were deleted");
         prop_assert!(node.aside, "the old store is kept");
         let restored = |name: &str| matches!(node.streams.get(name), Some(Stream::There { ours: true, last_seq }) if *last_seq >= noted(name));
         match node.next() {
@@ -310,7 +310,7 @@ fn plan_reports_missing_unexpected_and_already_imported_stores() {
     assert_eq!(next(&world(Some(&journal), Store::Standalone, true)), Next::Another);
     journal.stage = Stage::Done;
     assert_eq!(next(&world(Some(&journal), Store::Clustered, true)), Next::Already);
-    assert_eq!(next(&world(Some(&journal), Store::Standalone, true)), Next::Read, "another one, later");
+    assert_eq!(next(&world(Some(&journal), Store::Standalone, true)), Next::Read, "a later standalone store is imported too");
 }
 
 #[test]

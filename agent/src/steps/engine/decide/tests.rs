@@ -94,7 +94,7 @@ impl World {
             return matches!(verdict, Verdict::Stands(_));
         }
         let Verdict::Due(_, next) = self.decide().0 else {
-            panic!("an act finds what the look before it found")
+            panic!("apply must reach the same decision as the preceding check")
         };
         if self.file.as_ref().is_none_or(|(config, _)| *config != self.planned.text) {
             self.file = Some((self.planned.text.clone(), self.time));
@@ -105,13 +105,13 @@ impl World {
         self.start();
         if let Next::Tell(pid, config) = next {
             let (all_stand, server) = (self.all_stand, self.server.as_mut().unwrap());
-            assert!(server.pid == pid && server.answers, "it would die of the signal");
+            assert!(server.pid == pid && server.answers, "the reload signal would kill a starting server");
             let stays =
                 |route: &&Route| self.planned.text.routes.iter().any(|planned| planned.to == route.to);
             let closed = server.read.routes.iter().filter(stays).any(|route| !config.routes.contains(route));
             assert!(
                 !(closed && all_stand && self.memory.loaded(pid).is_some()),
-                "a route that stands is closed"
+                "the reload closed a connected route"
             );
             server.read = config.clone();
             server.read_at = self.time;
@@ -215,9 +215,9 @@ proptest! {
         world.all_stand = true;
         world.look();
         world.happens(&Event::Answers);
-        prop_assert!((0..LOOKS).any(|_| world.look()), "it never stands");
+        prop_assert!((0..LOOKS).any(|_| world.look()), "the step never gets in sync");
         let told = world.told;
-        prop_assert!((0..LOOKS).all(|_| world.look()), "it does not stay so");
+        prop_assert!((0..LOOKS).all(|_| world.look()), "the step does not stay in sync");
         prop_assert_eq!(world.told, told);
         let server = world.server.as_ref().unwrap();
         let ends = |config: &Config| config.routes.iter().map(|route| route.to).collect::<BTreeSet<_>>();
@@ -257,7 +257,7 @@ fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
     let gone = ChildView { pid: None, ..LIVES };
     assert!(
         matches!(verdict(&hold, gone, memory, Found::default()), Verdict::Due(..)),
-        "it would be started again"
+        "without a stop request the supervisor would restart the engine"
     );
     memory.asks(Asked::Stop);
     for wanted in [&hold, &displaced] {

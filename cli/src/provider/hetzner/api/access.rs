@@ -39,8 +39,9 @@ impl Access {
         let of_env = |name| env.get(name).map(|token| Secret::from(token.trim()));
         let token = of_env("HCLOUD_TOKEN").or(configured).or_else(|| of_env("HETZNER_API_TOKEN"));
         let Some(token) = token else {
-            let message = "no API token of Hetzner Cloud: make one in the console (Security, API tokens, Read & \
-                           Write) and export HCLOUD_TOKEN, or set secrets.hetzner_api_token";
+            let message = "no Hetzner Cloud API token found; create one in the Hetzner console (Security, \
+                           API tokens, Read & Write), then export HCLOUD_TOKEN or set \
+                           secrets.hetzner_api_token";
             return Err(Failure::new(Reason::HetznerNoToken, message));
         };
         Self::new(env.get("HCLOUD_ENDPOINT").unwrap_or(ENDPOINT), token)
@@ -60,28 +61,30 @@ impl Access {
     fn at(variable: &str, endpoint: &str, usual: &str, token: Secret) -> Result<Self, Failure> {
         let refused = |what: &str| {
             let shown = endpoint.escape_default();
-            Failure::new(Reason::ConfigInvalid, format!("{variable} {shown} {what}; write {usual}"))
+            Failure::new(Reason::ConfigInvalid, format!("{variable} {shown} {what}; the default is {usual}"))
         };
-        let url = Url::parse(endpoint).map_err(|_| refused("is no URL"))?;
+        let url = Url::parse(endpoint).map_err(|_| refused("is not a valid URL"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
             // The URL is not displayed because these parts may contain a secret.
-            let message = format!("{variable} holds more than scheme, host and path: leave the rest out");
+            let message = format!(
+                "{variable} must contain only a scheme, host and path; remove the credentials or query");
             return Err(Failure::new(Reason::ConfigInvalid, message));
         }
         let loopback = match url.host() {
             Some(Host::Ipv4(ip)) => ip.is_loopback(),
             Some(Host::Ipv6(ip)) => ip.is_loopback(),
             Some(Host::Domain(name)) => name == "localhost",
-            None => return Err(refused("names no host")),
+            None => return Err(refused("has no host")),
         };
         match url.scheme() {
             "https" => {}
             "http" if loopback => {}
-            _ => return Err(refused("would send the token in the clear")),
+            _ => return Err(refused("would send the token unencrypted")),
         }
         if !is_token(&token) {
             let message =
-                "the API token of Hetzner Cloud is not one line of plain characters: copy it once more";
+                "the Hetzner Cloud API token is empty or contains whitespace or invalid characters; copy it \
+                 again";
             return Err(Failure::new(Reason::HetznerUnauthorized, message));
         }
         let plain = url.scheme() == "http";
@@ -103,7 +106,8 @@ pub fn timing(env: &Environment) -> Result<Timing, Failure> {
     let valid = parsed.filter(|poll| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(poll));
     valid.map(Timing::of_poll).ok_or_else(|| {
         let message =
-            format!("HCLOUD_POLL_INTERVAL {} is no time from 1ms to 60s; write 500ms", text.escape_default());
+            format!("HCLOUD_POLL_INTERVAL {} is not a duration between 1ms and 60s; use a value such as \
+                     500ms", text.escape_default());
         Failure::new(Reason::ConfigInvalid, message)
     })
 }
@@ -133,7 +137,7 @@ mod tests {
             ("http://127.0.0.1:9/v1", "file", true)
         );
         let plain = |configured| find([("HETZNER_API_TOKEN", "plain"), ("X", "")], configured).unwrap().token;
-        assert_eq!(plain(None).expose(), "plain", "without a configuration too");
+        assert_eq!(plain(None).expose(), "plain", "the variable must work without a configured token");
         assert_eq!(plain(Some("file")).expose(), "file");
         assert_eq!(find([("X", ""), ("Y", "")], None).unwrap_err().reason, Reason::HetznerNoToken);
     }

@@ -18,7 +18,7 @@ impl Action {
         (self.status == ActionStatus::Error).then(|| {
             let (code, message) = match &self.error {
                 Some(told) => (Code::of(&told.code), told.sentence()),
-                None => (Code::Other("unknown".to_owned()), "no cause is given".to_owned()),
+                None => (Code::Other("unknown".to_owned()), "the API reported no cause".to_owned()),
             };
             ApiError::Action { command: self.command.clone(), code, message }
         })
@@ -26,7 +26,7 @@ impl Action {
 }
 
 impl Hetzner {
-    /// Waits up to `limit` for all actions to succeed or fail. Returns their final states by ID.
+    /// Waits up to `timeout` for all actions to succeed or fail. Returns their final states by ID.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if polling fails or the actions do not finish in time.

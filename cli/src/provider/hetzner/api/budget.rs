@@ -48,15 +48,17 @@ mod tests {
     #[test]
     fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.reserve(now), Duration::ZERO, "nothing is known");
+        assert_eq!(budget.reserve(now), Duration::ZERO, "no delay while the quota is unknown");
         budget.note(&headers("3600", "3599"));
-        assert_eq!(budget.reserve(now), Duration::ZERO, "plenty");
+        assert_eq!(budget.reserve(now), Duration::ZERO, "no delay while most of the quota remains");
         budget.note(&headers("3600", "180"));
         let waits: Vec<u64> = (0..4).map(|_| budget.reserve(now).as_secs()).collect();
         assert_eq!(waits, [0, 1, 2, 3]);
-        assert_eq!(budget.reserve(now + Duration::from_secs(9)), Duration::ZERO, "the past is forgotten");
+        assert_eq!(budget.reserve(now + Duration::from_secs(9)), Duration::ZERO,
+            "no delay after an idle period");
         budget.note(&headers("many", ""));
-        assert_eq!(budget.reserve(now + Duration::from_secs(9)).as_secs(), 1, "nonsense changes nothing");
+        assert_eq!(budget.reserve(now + Duration::from_secs(9)).as_secs(), 1,
+            "invalid headers must be ignored");
         budget.note(&headers("3600", "500"));
         assert_eq!(budget.reserve(now), Duration::ZERO);
     }

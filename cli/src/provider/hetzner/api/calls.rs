@@ -141,7 +141,7 @@ impl Hetzner {
         self.list("firewalls", &[("label_selector", selector)]).await
     }
 
-    /// Creates a firewall that applies to all current and future servers that match the selector `before`.
+    /// Creates a firewall that applies to all current and future servers that match the selector `server_selector`.
     pub async fn create_firewall(
         &self,
         name: &str,
@@ -159,8 +159,8 @@ impl Hetzner {
         self.post_for(path, json!({"rules": rules}), "actions").await
     }
 
-    /// Detaches a firewall from the servers that match the selector `before`. Succeeds if it is already detached or
-    /// gone.
+    /// Detaches a firewall from the servers that match the selector `server_selector`. Succeeds if it is already
+    /// detached or gone.
     pub async fn detach_firewall(&self, firewall: u64, before: &str) -> Result<Vec<Action>, ApiError> {
         let path = format!("/firewalls/{firewall}/actions/remove_from_resources");
         let body = json!({"remove_from": [by_label(before)]});
@@ -195,7 +195,7 @@ impl Hetzner {
         self.delete::<Value>(format!("/placement_groups/{group}")).await.map(drop)
     }
 
-    /// Fetches all pages of a listing. `kind` is the path, and its last segment is the key of the items in each
+    /// Fetches all pages of a listing. `resource` is the path, and its last segment is the key of the items in each
     /// response.
     pub(super) async fn list<T: DeserializeOwned>(
         &self,
@@ -217,7 +217,7 @@ impl Hetzner {
             }
         }
         let call = self.transport.shown(&Ask::new(Method::GET, format!("/{kind}")));
-        Err(ApiError::Strange { call, why: "the pages do not end".to_owned() })
+        Err(ApiError::Strange { call, why: "pagination did not end within the page limit".to_owned() })
     }
 
     async fn post<T: DeserializeOwned>(&self, path: impl Into<String>, body: Value) -> Result<T, ApiError> {
@@ -265,7 +265,7 @@ impl Hetzner {
         let part = answer.as_object_mut().and_then(|answer: &mut Map<String, Value>| answer.remove(key));
         let part = part.ok_or_else(|| ApiError::Strange {
             call: self.transport.shown(ask),
-            why: format!("it has no {key}"),
+            why: format!("missing field `{key}`"),
         })?;
         self.read(ask, part)
     }

@@ -107,7 +107,7 @@ pub enum Silence {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// The API rejected the request.
-    #[error("{call} is refused: {message}")]
+    #[error("{call} was rejected: {message}")]
     Refused {
         call: Call,
         status: u16,
@@ -116,17 +116,17 @@ pub enum ApiError {
         message: String,
     },
     /// No response arrived.
-    #[error("{call} is not answered: {why}")]
+    #[error("no response to {call}: {why}")]
     Silent { call: Call, silence: Silence, why: String },
     /// The response is not valid for this API.
-    #[error("{call} is answered with what is no answer of this API: {why}")]
+    #[error("invalid response to {call}: {why}")]
     Strange {
         call: Call,
         /// Description of the problem.
         why: String,
     },
     /// An action started and then failed.
-    #[error("the action {command} failed: {message}")]
+    #[error("action {command} failed: {message}")]
     Action {
         /// Name of the action.
         command: String,
@@ -135,7 +135,7 @@ pub enum ApiError {
         message: String,
     },
     /// Actions did not finish in time.
-    #[error("not done after {} s: {commands}", .waited.as_secs())]
+    #[error("timed out after {} s waiting for actions: {commands}", .waited.as_secs())]
     Slow {
         /// Comma-separated names of the unfinished actions.
         commands: String,
@@ -277,7 +277,7 @@ mod tests {
             ("forbidden", false, Reason::HetznerForbidden),
             ("token_readonly", false, Reason::HetznerForbidden),
             ("protected", false, Reason::HetznerProtected),
-            ("a_word_of_tomorrow", false, Reason::HetznerRefused),
+            ("an_unknown_code", false, Reason::HetznerRefused),
         ] {
             assert_eq!((told(code).passes(), told(code).reason()), (passes, reason), "{code}");
         }
@@ -299,8 +299,11 @@ mod tests {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"}]}}}"#;
         assert_eq!(
             Failure::from(refused(422, body)).message,
-            "Hetzner Cloud: POST https://x/v1/servers is refused: bad input (invalid_input, fields image); look at \
-             the message: it names the value that is not accepted"
+            format!(
+                "Hetzner Cloud: POST https://x/v1/servers was rejected: bad input (invalid_input, \
+                 fields image); {}",
+                Reason::HetznerRefused.remedy()
+            )
         );
     }
 }

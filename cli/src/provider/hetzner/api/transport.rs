@@ -130,7 +130,7 @@ impl Transport {
         let builder = if access.plain { builder.tls_certs_only([]) } else { builder };
         let client = builder
             .build()
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("no HTTP client: {}", chain(&err))))?;
+            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))?;
         Ok(Self { client, access, timing, gate: Semaphore::new(AT_ONCE), budget: Mutex::default() })
     }
 
@@ -170,13 +170,13 @@ impl Transport {
         while let Some(chunk) = answer.chunk().await.map_err(lost)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_BODY {
-                return Err(ApiError::Strange { call, why: "it does not end".to_owned() });
+                return Err(ApiError::Strange { call, why: "the body exceeds the size limit".to_owned() });
             }
         }
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
             true => serde_json::from_slice(&body)
-                .map_err(|err| ApiError::Strange { call, why: format!("no JSON: {err}") }),
+                .map_err(|err| ApiError::Strange { call, why: format!("the body is not JSON: {err}") }),
             false => Err(ApiError::refused(call, status.as_u16(), &body)),
         }
     }
@@ -209,7 +209,7 @@ fn silent(call: Call, err: &reqwest::Error, limit: Duration) -> ApiError {
         false => Silence::Lost,
     };
     let why = match err.is_timeout() {
-        true => format!("no answer within {} s", limit.as_secs_f32()),
+        true => format!("timed out after {} s", limit.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
         false => err.source().map_or_else(|| err.to_string(), deepest),
     };

@@ -312,7 +312,7 @@ pub struct NewServer {
     /// IDs of the SSH keys that may log in.
     pub ssh_keys: Vec<u64>,
     /// User data for cloud-init.
-    #[serde(serialize_with = "exposed")]
+    #[serde(serialize_with = "serialize_secret")]
     pub user_data: Secret,
     pub labels: Labels,
     /// Firewalls to apply to the server.
@@ -325,7 +325,7 @@ pub struct NewServer {
     pub start_after_create: bool,
 }
 
-fn exposed<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_secret<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(secret.expose())
 }
 

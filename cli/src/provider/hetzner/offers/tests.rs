@@ -57,11 +57,12 @@ fn found(wanted: &Machine, catalogue: &Catalogue) -> Vec<String> {
 fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
     let wanted = machine(Some("cx23"), &["cpx22"]);
     assert_eq!(found(&wanted, &catalogue()), ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]);
-    assert_eq!(found(&machine(Some("cax11"), &["cx23"]), &catalogue()), ["cax11@fsn1 2"], "one architecture");
+    assert_eq!(found(&machine(Some("cax11"), &["cx23"]), &catalogue()), ["cax11@fsn1 2"],
+        "fallback types of another architecture must be skipped");
     assert_eq!(
         found(&machine(None, &[]), &catalogue()),
         ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"],
-        "the cheapest first"
+        "the cheapest type must come first"
     );
 }
 
@@ -75,7 +76,7 @@ fn retired_types_are_skipped() {
     catalogue.types[1].deprecation = Some(gone);
     assert_eq!(found(&wanted, &catalogue), ["cpx22@fsn1 1", "cpx22@hel1 1"]);
     let err = offers(&machine(Some("cx23"), &[]), &catalogue, now()).unwrap_err();
-    assert!(err.message.contains("cx23 is no more"), "{err}");
+    assert!(err.message.contains("cx23 has been retired"), "{err}");
 }
 
 #[test]
@@ -86,11 +87,12 @@ fn error_names_the_config_value_that_matches_nothing() {
         err.message
     };
     let message = refusal(&machine(Some("cx24"), &[]));
-    assert!(message.contains("no `cx24` (did you mean cx23?); there are cpx22, cx23, cax11"), "{message}");
+    assert!(message.contains("unknown value `cx24` (did you mean cx23?); valid values: cpx22, cx23, cax11"), "{message}");
     let message = refusal(&Machine { location: "fsn2".to_owned(), ..machine(None, &[]) });
-    assert!(message.contains("location: there is no `fsn2` (did you mean fsn1?)"), "{message}");
+    assert!(message.contains("location: unknown value `fsn2` (did you mean fsn1?)"), "{message}");
     let message = refusal(&Machine { location: "ash".to_owned(), ..machine(Some("cx23"), &[]) });
-    assert!(message.contains("cx23 is not to be had in ash"), "{message}");
+    assert!(message.contains("cx23 is not available in ash"), "{message}");
     let none = Catalogue { images: Vec::new(), ..catalogue() };
-    assert!(offers(&machine(None, &[]), &none, now()).unwrap_err().message.contains("no debian-12 for x86"));
+    assert!(offers(&machine(None, &[]), &none, now()).unwrap_err().message.contains(
+        "no image debian-12 exists for x86"));
 }

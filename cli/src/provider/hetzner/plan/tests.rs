@@ -18,7 +18,7 @@ fn wish(nodes: usize) -> Wish {
     Wish {
         mark: mark("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: Some(PublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() }),
+        key: Some(PublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() }),
         rules: rules(),
     }
 }
@@ -148,7 +148,7 @@ impl Project {
                 self.seen.firewalls.iter_mut().filter(|f| f.id == id).for_each(|f| f.applied_to.clear());
             }
             Removal::Firewall(id) => {
-                assert!(self.seen.servers.is_empty(), "a firewall goes after the servers");
+                assert!(self.seen.servers.is_empty(), "the firewall must be deleted after the servers");
                 self.seen.firewalls.retain(|firewall| firewall.id != id);
             }
             Removal::Group(id) => self.seen.groups.retain(|group| group.id != id),
@@ -234,7 +234,7 @@ fn run(project: &mut Project, wish: &Wish, events: &[Event]) -> [Laptop; 2] {
             return laptops;
         }
     }
-    panic!("no end: {laptops:?}");
+    panic!("the commands did not finish: {laptops:?}");
 }
 
 proptest! {
@@ -251,7 +251,7 @@ proptest! {
         let mut made = project.made.clone();
         made.sort();
         made.dedup();
-        prop_assert_eq!(made.len(), project.made.len(), "something was made twice");
+        prop_assert_eq!(made.len(), project.made.len(), "a resource was created twice");
     }
 
     #[test]
@@ -293,7 +293,7 @@ fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
     let mut project = Project::with_stock(vec![1, 0]);
     let [laptop, _] = run(&mut project, &wish, &[]);
     assert_eq!(laptop.ended, Some(Err(Blocked::SoldOut)));
-    assert_eq!(project.seen.servers.len(), 1, "what there is stays");
+    assert_eq!(project.seen.servers.len(), 1, "the server that was already created must remain");
 
     let mut project = Project::with_stock(vec![9]);
     project.seen.servers.push(server(5, "grove-node-1", mark("earlier").labels()));
@@ -322,7 +322,7 @@ fn plan_powers_on_servers_awaits_deletions_and_repairs_firewall_rules() {
     project.seen.servers[0].status = ServerStatus::Unknown;
     assert_eq!(next(&project), []);
     project.seen.firewalls[0].rules.reverse();
-    assert_eq!(next(&project), [], "the order of rules says nothing");
+    assert_eq!(next(&project), [], "the order of rules must not matter");
     project.seen.firewalls[0].rules.pop();
     assert_eq!(next(&project), [Step::Rules(project.seen.firewalls[0].id)]);
 }

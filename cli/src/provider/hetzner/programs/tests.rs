@@ -54,7 +54,7 @@ fn binary_for_the_node_architecture_is_found_by_its_suffix() {
     assert!(programs.engine.sha256.starts_with(programs.engine.file.rsplit('-').next().unwrap()));
     let err = find(&dir, &Engine::default(), Architecture::X86).unwrap_err();
     assert_eq!(err.reason, Reason::ProgramArchitecture);
-    assert!(err.message.contains("is for aarch64, and the nodes are x86_64 machines"), "{err}");
+    assert!(err.message.contains("is built for aarch64, but the nodes are x86_64 machines"), "{err}");
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
     put(&dir, "nats-server", X86);
     let err = find(&dir, &Engine::default(), Architecture::Arm).unwrap_err();
     assert_eq!(err.reason, Reason::ProgramArchitecture);
-    for part in ["there is no nats-server for them here", "is for x86_64", "nats-server-aarch64"] {
+    for part in ["no nats-server binary for the nodes' architecture aarch64 found", "is built for x86_64", "nats-server-aarch64"] {
         assert!(err.message.contains(part), "{err}");
     }
     let engine = Engine { kind: Some(EngineKind::Nimsforest), ..Engine::default() };
@@ -112,11 +112,11 @@ fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
     let needs = elf::needs(&own).unwrap();
     let glibc = needs.glibc.expect("the test binary links glibc");
     let wanted = |image: &str| Wanted { architecture: needs.architecture, image: image.to_owned() };
-    assert_eq!(check("forest-agent", "/x", &own, &wanted("an-image-of-tomorrow")), Ok(()));
+    assert_eq!(check("forest-agent", "/x", &own, &wanted("unknown-image")), Ok(()));
     if elf::glibc_of_image("debian-11").is_some_and(|there| there < glibc) {
         let err = check("forest-agent", "/x", &own, &wanted("debian-11")).unwrap_err();
         assert_eq!(err.reason, Reason::ProgramGlibc);
-        assert!(err.message.contains(&format!("needs glibc {glibc}, and debian-11 has 2.31")), "{err}");
+        assert!(err.message.contains(&format!("needs glibc {glibc}, but debian-11 has 2.31")), "{err}");
     }
 }
 

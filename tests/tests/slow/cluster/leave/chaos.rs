@@ -18,7 +18,7 @@ use crate::common::streams::config;
 #[test]
 #[ignore = "slow: make test-full"]
 fn leave_completes_without_data_loss_despite_random_kills() {
-    rounds("a node leaves", (3, 30), |seed, server| {
+    rounds("leave with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..4);
         let leaver = random.random_range(0..count);
@@ -55,7 +55,7 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         }
         let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
         let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
-        assert_eq!(lost, [&0; 0], "round {seed}: acknowledged and gone");
+        assert_eq!(lost, [&0; 0], "round {seed}: acknowledged messages were lost");
         assert_eq!(client.run(|js| async move { numbers(&js, "alone").await }).len(), 1);
         forest.stop();
         let (count, gap) = (published.acknowledged.len(), published.longest_gap);

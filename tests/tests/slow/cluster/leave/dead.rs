@@ -57,7 +57,7 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     forest.kill_host(dies);
     let dead = Instant::now();
     let check = forest.nodes[stays].until_reason("nats:jetstream", "quorum_lost");
-    println!("{}: quorum_lost said after {:.1?}: {check}", server.display(), dead.elapsed());
+    println!("{}: quorum_lost reported after {:.1?}: {check}", server.display(), dead.elapsed());
     let refused = forest.nodes[stays].run(&["forget", founder, "--json"]);
     assert_eq!(refused.status.code(), Some(1));
     let said: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();

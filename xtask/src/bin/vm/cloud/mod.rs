@@ -50,7 +50,7 @@ fn found_by_name(stage: &Stage) -> anyhow::Result<()> {
     let hosts = stage.dir.join("hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{BOX} box.test\n"))?;
     let status = std::process::Command::new("mount").arg("--bind").arg(&hosts).arg("/etc/hosts").status()?;
-    ensure!(status.success(), "/etc/hosts could not be covered: {status}");
+    ensure!(status.success(), "failed to bind-mount over /etc/hosts: {status}");
     Ok(())
 }
 
@@ -60,7 +60,7 @@ fn said(ran: &Ran, what: &str) -> anyhow::Result<()> {
         &format!("$ {what}"),
         format!("exit {}, {:.1} s\n      {screen}", ran.code.unwrap_or(-1), ran.took.as_secs_f32()),
     );
-    ensure!(ran.code == Some(0), "{what} ended with {:?}", ran.code);
+    ensure!(ran.code == Some(0), "`{what}` exited with code {:?}", ran.code);
     Ok(())
 }
 
@@ -74,7 +74,7 @@ fn planted(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> any
     said(&ran, "morpheus plant cloud medium --name grove")?;
     let due: BTreeSet<String> = (1..=NODES).map(|n| format!("{FOREST}-node-{n}")).collect();
     let servers = project.api.world().names("servers");
-    ensure!(servers == due && guests.len() == NODES, "the project has {servers:?}, {} guests", guests.len());
+    ensure!(servers == due && guests.len() == NODES, "unexpected servers {servers:?} ({} VMs)", guests.len());
     Ok(())
 }
 
@@ -83,19 +83,19 @@ fn planted(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> any
 fn told_what_was_sent(guests: &[Guest], project: &Project) -> anyhow::Result<()> {
     let servers = project.api.world().all("servers");
     for (id, request) in &project.made {
-        let name = request["name"].as_str().context("a name")?;
-        let guest = guests.iter().find(|guest| guest.name() == name).context("a guest of that name")?;
+        let name = request["name"].as_str().context("the create request has no server name")?;
+        let guest = guests.iter().find(|guest| guest.name() == name).context("no VM has the server's name")?;
         let told = guest.sh("cat /var/lib/cloud/instance/user-data.txt")?;
-        let sent = request["user_data"].as_str().context("user-data")?;
-        ensure!(told == sent.trim_end(), "{name} was told something else than was sent");
-        let server = servers.iter().find(|server| server["id"] == *id).context("a server")?;
+        let sent = request["user_data"].as_str().context("the create request has no user data")?;
+        ensure!(told == sent.trim_end(), "{name} received different user data than was sent to the API");
+        let server = servers.iter().find(|server| server["id"] == *id).context("the API does not list the created server")?;
         let network = &server["public_net"]["ipv6"]["ip"];
-        let shown = network.as_str().context("a network")?.replace("::/64", "::1");
-        ensure!(shown == guest.ip().to_string(), "{name} has {}, the API shows {shown}", guest.ip());
+        let shown = network.as_str().context("the server has no IPv6 network")?.replace("::/64", "::1");
+        ensure!(shown == guest.ip().to_string(), "{name} has address {}, but the API reports {shown}", guest.ip());
         let hostname = guest.sh("hostname")?;
-        ensure!(hostname == name, "{name} calls itself {hostname}");
+        ensure!(hostname == name, "{name} has the unexpected hostname {hostname}");
     }
-    saw("user-data", "byte for byte what POST /servers had, on each machine");
+    saw("user data", "identical to the POST /servers request on every VM");
     Ok(())
 }
 
@@ -113,13 +113,13 @@ fn machines(stage: &Stage, guests: &mut [Guest]) -> anyhow::Result<()> {
         let prefix = shelf.iter().find_map(|name| name.strip_prefix("forest-agent-x86_64-"));
         ensure!(
             prefix.is_some_and(|prefix| sum.starts_with(prefix)),
-            "the agent is {sum}, bin/ has {shelf:?}"
+            "the installed agent ({sum}) matches no artifact in bin/: {shelf:?}"
         );
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(mount.starts_with(&format!("//box.test/{USER}-sub")), "{mount}");
         let unit = guest.sh("systemctl show forest-agent -p ActiveState -p NRestarts")?;
         let runs = ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
-        ensure!(runs, "the unit: {unit}");
+        ensure!(runs, "the unit is inactive or was restarted: {unit}");
         let up = guest.sh("cut -d' ' -f1 /proc/uptime")?;
         let engine = guest.sh("ps -eo args | grep '[n]ats-server -c' | head -n 1")?;
         saw(&guest.name(), format!("{}, up for {up} s, cifs, `{engine}`", guest.ip()));
@@ -133,7 +133,7 @@ fn one_cluster(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) ->
     // Poll, because a healthy node may briefly warn on a loaded machine and the witness leaves asynchronously.
     for guest in guests.iter_mut() {
         let size = |health: &Value| health["checks"]["nats:jetstream"][0]["observedValue"].clone();
-        guest.until_health("the three are one cluster", |health| {
+        guest.until_health("the three nodes form one cluster", |health| {
             health["status"] == "pass" && size(health) == NODES
         })?;
     }
@@ -141,7 +141,7 @@ fn one_cluster(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) ->
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let listed: BTreeSet<_> = entries.iter().map(|entry| (text(&entry["id"]), text(&entry["ip"]))).collect();
     let there: BTreeSet<_> = guests.iter().map(|guest| (guest.name(), guest.ip().to_string())).collect();
-    ensure!(entries.len() == NODES && listed == there, "registry.json has {entries:?}");
+    ensure!(entries.len() == NODES && listed == there, "the registry entries do not match the VMs: {entries:?}");
     let begun = Instant::now();
     loop {
         let mut status = project.morpheus(&["status", FOREST])?;
@@ -159,8 +159,8 @@ fn logs(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow
     let ran = project.run(stage, guests, &mut logs)?;
     for guest in guests.iter() {
         let lines = ran.screen.lines().filter(|line| line.starts_with(&guest.name())).count();
-        ensure!(ran.code == Some(0) && lines > 0, "no line of {}: {}", guest.name(), ran.screen);
-        saw("$ morpheus logs grove", format!("{lines} lines of {}", guest.name()));
+        ensure!(ran.code == Some(0) && lines > 0, "no log lines from {}: {}", guest.name(), ran.screen);
+        saw("$ morpheus logs grove", format!("{lines} lines from {}", guest.name()));
     }
     Ok(())
 }
@@ -169,30 +169,30 @@ fn logs(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow
 /// old one. Removing the node revokes the new one.
 fn accounts(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
     let last = format!("{FOREST}-node-{NODES}");
-    let before = project.api.account(&last).context("an account of its own")?;
-    ensure!(opens(&guests[0], &before)? == [true; 2], "{before:?} opens the share");
+    let before = project.api.account(&last).context("the node has no subaccount")?;
+    ensure!(opens(&guests[0], &before)? == [true; 2], "{before:?} cannot access the share");
     let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share"])?;
     let ran = project.run(stage, guests, &mut rotate)?;
     said(&ran, "morpheus rotate-secrets grove --share")?;
-    let after = project.api.account(&last).context("another account")?;
+    let after = project.api.account(&last).context("the node has no subaccount after the rotation")?;
     ensure!(after.username != before.username, "{after:?}");
-    ensure!(opens(&guests[0], &before)? == [false; 2], "the old account is there still");
-    ensure!(opens(&guests[0], &after)? == [true; 2], "the new one opens the share");
+    ensure!(opens(&guests[0], &before)? == [false; 2], "the old subaccount was not revoked");
+    ensure!(opens(&guests[0], &after)? == [true; 2], "the new subaccount cannot access the share");
     for guest in guests.iter_mut() {
-        let own = project.api.account(&guest.name()).context("an account of its own")?;
+        let own = project.api.account(&guest.name()).context("the node has no subaccount")?;
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(
             mount.lines().count() == 1 && mount.starts_with(&format!("//box.test/{} ", own.username)),
             "{mount}"
         );
-        guest.until_health("all is well by the new account", |health| health["status"] == "pass")?;
+        guest.until_health("the node is healthy with its new subaccount", |health| health["status"] == "pass")?;
     }
     let mut shrink = project.morpheus(&["shrink", FOREST, &last, "--yes"])?;
     let ran = project.run(stage, guests, &mut shrink)?;
     said(&ran, "morpheus shrink grove grove-node-3 --yes")?;
     let refused = opens(&guests[0], &after)?;
-    saw("what grove-node-3 was told opens Samba, Apache", format!("{refused:?}"));
-    ensure!(refused == [false; 2], "the account of a node that left is there still");
+    saw("grove-node-3's credentials still work for [SMB, WebDAV]", format!("{refused:?}"));
+    ensure!(refused == [false; 2], "the removed node's subaccount was not revoked");
     Ok(())
 }
 
@@ -207,7 +207,7 @@ fn opens(guest: &Guest, account: &Account) -> anyhow::Result<[bool; 2]> {
     let url = format!("https://{ACCOUNTS_HOST}/registry.json");
     let by_webdav =
         guest.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' -u {username}:{password} {url}"))?;
-    ensure!(matches!(by_webdav.as_str(), "200" | "401"), "WebDAV answers {by_webdav}");
+    ensure!(matches!(by_webdav.as_str(), "200" | "401"), "unexpected WebDAV status {by_webdav}");
     Ok([by_smb == "in", by_webdav == "200"])
 }
 
@@ -224,8 +224,8 @@ fn torn_down(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> a
         ensure!(left.is_empty(), "{kind}: {left:?}");
     }
     let accounts = project.api.world().all("subaccounts");
-    saw("accounts left on the StorageBox", accounts.len());
-    ensure!(accounts.len() == 1, "the laptop alone has an account still: {accounts:?}");
+    saw("subaccounts left on the Storage Box", accounts.len());
+    ensure!(accounts.len() == 1, "expected only the CLI's subaccount to remain: {accounts:?}");
     let registry = stage.registry()?;
     for part in ["forests", "nodes"] {
         let left = registry[part].as_object().map_or(0, serde_json::Map::len);
@@ -236,8 +236,8 @@ fn torn_down(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> a
     // A VM that was deleted in the middle of an update leaves its staged lease files until another writer cleans them
     // up.
     files.retain(|name| !STAY.contains(&name.as_str()) && !name.starts_with(".registry.lease."));
-    saw("files left beside the empty registry", files.len());
-    ensure!(files.is_empty(), "the share has {files:?}");
+    saw("files left apart from the empty registry", files.len());
+    ensure!(files.is_empty(), "teardown left files on the share: {files:?}");
     Ok(())
 }
 

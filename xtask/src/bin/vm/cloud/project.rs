@@ -81,11 +81,11 @@ impl Project {
         ip(&["-6", "route", "replace", &format!("{}/{PREFIX}", address(0, 0)), "dev", "br0"])?;
         ip(&["-6", "route", "replace", "default", "dev", "br0"])?;
         let (sender, orders) = channel();
-        let home = stage.dir.join("laptop");
+        let home = stage.dir.join("cli");
         furnish(&home, stage.lab.image())?;
         let accounts = stage.lab.storage.accounts()?;
         let account = Arc::new(move |username: &str, password: Option<&str>| {
-            accounts.change(username, password).expect("the StorageBox takes it");
+            accounts.change(username, password).expect("failed to update the Storage Box subaccount");
         });
         let api = FakeHetzner::with_hooks(Hooks { account, ..hooks(sender) });
         api.world().storage = (USER.to_owned(), "box.test".to_owned());
@@ -131,7 +131,7 @@ impl Project {
         };
         let screen = fs::read_to_string(&path)?;
         for secret in [TOKEN, NEEDLE] {
-            ensure!(!screen.contains(secret), "a secret is shown");
+            ensure!(!screen.contains(secret), "morpheus printed a secret");
         }
         Ok(Ran { code: status.code(), screen, took: begun.elapsed() })
     }
@@ -145,7 +145,7 @@ impl Project {
         while !guests.is_empty() {
             match self.orders.recv_timeout(PATIENCE) {
                 Ok(order) => self.carry_out(stage, guests, order)?,
-                Err(_) => bail!("{} guests are still on", guests.len()),
+                Err(_) => bail!("timed out waiting for {} VMs to be deleted", guests.len()),
             }
         }
         Ok(())
@@ -166,7 +166,7 @@ impl Project {
 
     /// Powers on the VM for a new server, with the request's user data and the server's name and address.
     fn switched_on(&self, stage: &Stage, id: u64, request: &Value) -> anyhow::Result<Guest> {
-        let text = |key: &str| request[key].as_str().with_context(|| format!("a server without {key}"));
+        let text = |key: &str| request[key].as_str().with_context(|| format!("the create request has no `{key}`"));
         let host = Host { name: text("name")?.to_owned(), ip: address(net(id), 1), prefix: PREFIX };
         let n = u8::try_from(self.made.len() + 1)?;
         let mut guest = stage.lab.guest_as(n, host, text("user_data")?)?;
@@ -200,7 +200,7 @@ fn furnish(home: &Path, image: &Path) -> anyhow::Result<()> {
     let _ = fs::remove_dir_all(home);
     fs::create_dir_all(home)?;
     for name in ["id", "id.pub"] {
-        fs::copy(image.join(name), home.join(name)).with_context(|| format!("no {name} in the image"))?;
+        fs::copy(image.join(name), home.join(name)).with_context(|| format!("failed to copy {name} from the image"))?;
     }
     let config = home.join("config.yaml");
     let text = format!("machine:\n  ssh:\n    key_path: {}\n", home.join("id.pub").display());

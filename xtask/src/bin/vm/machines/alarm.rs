@@ -18,7 +18,7 @@ const ALARM: u64 = 1 << 13;
 
 /// A background thread that sends SIGALRM to a VM every second, until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Alarm(#[expect(dead_code, reason = "its end is what tells")] Sender<()>);
+pub(super) struct Alarm(#[expect(dead_code, reason = "dropping the sender stops the thread")] Sender<()>);
 
 impl Alarm {
     /// Starts sending ticks to the VM whose kernel process is `child`. It stops if that process exits.
@@ -28,7 +28,7 @@ impl Alarm {
         let kernel = pidfd_open(pid, PidfdFlags::empty())?;
         let status = format!("/proc/{}/status", child.id());
         let (until_dropped, ended) = mpsc::channel::<()>();
-        std::thread::Builder::new().name("guest-alarm".to_owned()).spawn(move || {
+        std::thread::Builder::new().name("vm-clock-tick".to_owned()).spawn(move || {
             while ended.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
                 // SIGALRM would kill the process before it has installed a handler.
                 if catches(&status) && pidfd_send_signal(&kernel, Signal::ALARM).is_err() {

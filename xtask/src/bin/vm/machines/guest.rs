@@ -109,7 +109,7 @@ impl Guest {
     /// # Errors
     /// Fails if the VM is already on or User-Mode Linux cannot be started.
     pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
-        ensure!(self.power.is_none(), "{} is on already", self.name());
+        ensure!(self.power.is_none(), "{} is already powered on", self.name());
         let (dir, n) = (self.dir.display(), self.n);
         let console = File::create(self.console_file())?;
         let child = Command::new("linux.uml")
@@ -164,12 +164,12 @@ impl Guest {
     pub(crate) fn reboot(&mut self) -> anyhow::Result<()> {
         // The shutdown cuts the ssh connection, so ignore the result.
         let _ = self.ssh("systemctl poweroff", "")?;
-        let mut child = self.power.take().context("it is off")?;
+        let mut child = self.power.take().context("the VM is powered off")?;
         let begun = Instant::now();
         while child.try_wait()?.is_none() {
             if begun.elapsed() > PATIENCE {
                 self.power = Some(child);
-                bail!("{} does not shut down", self.name());
+                bail!("timed out waiting for {} to shut down", self.name());
             }
             pause();
         }
@@ -189,13 +189,13 @@ impl Guest {
                 .any(|line| line.contains("Cloud-init v") && line.contains(FINISHED))
                 .then_some(()))
         };
-        self.wait_at_most(PATIENCE, &format!("cloud-init of {name} finishes"), finished)
+        self.wait_at_most(PATIENCE, &format!("cloud-init finishes on {name}"), finished)
     }
 
-    /// Polls `look` until it returns `Some`, and returns the value.
+    /// Polls `probe` until it returns `Some`, and returns the value.
     ///
     /// # Errors
-    /// Fails on timeout, if the VM dies, or if `look` fails.
+    /// Fails on timeout, if the VM dies, or if `probe` fails.
     pub(crate) fn wait<T>(
         &mut self,
         what: &str,
@@ -218,7 +218,7 @@ impl Guest {
             if let Some(status) = self.power.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
                 bail!("{} died ({status}) while waiting until {what}", self.name());
             }
-            ensure!(begun.elapsed() < patience, "waited {} s in vain until {what}", patience.as_secs());
+            ensure!(begun.elapsed() < patience, "timed out after {} s waiting until {what}", patience.as_secs());
             pauses(PAUSES);
         }
     }
@@ -280,7 +280,7 @@ impl Guest {
     fn ssh_once(&self, line: &str, input: &str) -> anyhow::Result<Output> {
         let mut child = self.start(line)?;
         // A command that does not read its stdin may have exited already.
-        let _ = child.stdin.take().context("a pipe")?.write_all(input.as_bytes());
+        let _ = child.stdin.take().context("ssh has no stdin pipe")?.write_all(input.as_bytes());
         Ok(child.wait_with_output()?)
     }
 
@@ -303,7 +303,7 @@ impl Guest {
         ssh.args(["-N", "-L", &format!("127.0.0.1:{port}:127.0.0.1:{port}")]);
         let child = ssh.stdin(Stdio::null()).spawn().context("failed to start ssh")?;
         let tunnel = Tunnel(child);
-        until(&format!("port {port} leads into {}", self.name()), || {
+        until(&format!("port {port} is forwarded to {}", self.name()), || {
             TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()
         });
         Ok(tunnel)
@@ -351,7 +351,7 @@ impl Guest {
             Ok(last.clone().filter(|health| condition(health)))
         });
         found.with_context(|| {
-            format!("its last /health: {}", last.map_or_else(|| "none".into(), |health| health.to_string()))
+            format!("last /health response: {}", last.map_or_else(|| "none".into(), |health| health.to_string()))
         })
     }
 

@@ -25,7 +25,7 @@ pub(crate) struct Lab {
 
 impl Lab {
     /// Creates a lab in `dir`, which must be a file system private to this process. VMs boot from `image`, and saved
-    /// logs go to `kept`.
+    /// logs go to `log_dir`.
     ///
     /// # Errors
     /// Fails if this process is not in a private network namespace, or if the bridge or the Storage Box cannot be set
@@ -33,7 +33,7 @@ impl Lab {
     pub(crate) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
         let links = fs::read_dir("/sys/class/net").map_or(0, Iterator::count);
         let own = run("ip", &["-o", "link"])?.lines().count() <= 1;
-        ensure!(own, "this network, of {links} interfaces, is the machine's own: run it by `make vm`");
+        ensure!(own, "not in a private network namespace (found {links} interfaces); run `make vm`");
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "br0", "type", "bridge"])?;
         run("ip", &["link", "set", "br0", "up"])?;
@@ -70,7 +70,7 @@ impl Lab {
         }
         let dir = self.dir.join(format!("guest{n}"));
         let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).with_context(|| format!("failed to make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         Guest::new(n, host, &dir, &self.image, user_data)
     }
 
@@ -82,7 +82,7 @@ impl Lab {
     pub(crate) fn keep(&self, name: &str, guests: &[&Guest]) -> anyhow::Result<PathBuf> {
         let dir = self.kept.join(name);
         let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).with_context(|| format!("failed to make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         for guest in guests {
             guest.keep(&dir)?;
         }

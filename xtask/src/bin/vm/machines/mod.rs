@@ -2,9 +2,9 @@
 //! cuts.
 //!
 //! ```text
-//!   this process, in namespaces of its own (tools/vm.sh): network, mounts, processes
-//!     br0 fd77::1 ── StorageBox: Samba :445 and Apache's WebDAV :443 on one directory
-//!      ├─ tap1 ───── guest 1, fd77::11: User-Mode Linux, Debian 12, its disk a copy on write of the image
+//!   this process, in private namespaces (tools/vm.sh): network, mounts, processes
+//!     br0 fd77::1 ── Storage Box: Samba :445 and Apache's WebDAV :443 on one directory
+//!      ├─ tap1 ───── guest 1, fd77::11: User-Mode Linux, Debian 12, copy-on-write disk
 //!      └─ tap2 ───── guest 2, fd77::12
 //! ```
 //!

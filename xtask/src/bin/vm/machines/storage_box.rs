@@ -82,7 +82,7 @@ impl StorageBox {
             fs::create_dir_all(dir.join(folder))?;
         }
         let share = dir.join("share");
-        let share = share.to_str().context("a path that is not UTF-8")?;
+        let share = share.to_str().context("the share's path is not valid UTF-8")?;
         run("mount", &["-t", "tmpfs", "-o", &format!("size={ROOM}M,mode=0755"), "tmpfs", share])?;
         fs::write(dir.join("apache/accounts"), "")?;
         known_to_the_system(dir)?;
@@ -239,7 +239,7 @@ impl StorageBox {
     }
 
     fn filling(&self) -> PathBuf {
-        self.dir.join("share/filling")
+        self.dir.join("share/filler")
     }
 
     pub(super) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
@@ -378,7 +378,7 @@ fn piped(program: &str, args: &[&str], input: &str) -> anyhow::Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("failed to run {program}"))?;
-    child.stdin.take().context("a pipe")?.write_all(input.as_bytes())?;
+    child.stdin.take().context("the child process has no stdin pipe")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())

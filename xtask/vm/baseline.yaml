@@ -1,5 +1,5 @@
 #cloud-config
-# How such a node is planted without an agent: packages, a line in fstab, a script, a service.
+# Baseline: sets up a node without an agent, using packages, an fstab entry, a script and a service.
 package_update: true
 packages: [cifs-utils, jq]
 write_files:
